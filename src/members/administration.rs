@@ -1,9 +1,9 @@
 //! Carries out operators' requests about members, join tokens and the cluster's CA, such as `litefs-py member remove`.
 //!
-//! 1. The API of any node passes a [`MemberRequest`] to [`MembershipManager::ask`], which forwards it to the leader.
-//! 2. The leader checks it in `decide`, and refuses a change that would cost the cluster its quorum.
-//! 3. `change_registry` writes the change into the *registry*, which is the list of intended members and of tokens in
-//!    the replicated state. A member's field `part` there is its [`IntendedRole`].
+//! 1. The API of any node passes a [`MemberRequest`] to [`MembershipManager::administer`], which sends it to the leader.
+//! 2. The leader checks it in `execute`, and refuses a change that would cost the cluster its quorum.
+//! 3. `change_registry` writes the change into the *registry*, which is the list of members with their
+//!    [`IntendedRole`], and of tokens, in the replicated state.
 //! 4. `reconcile_and_wait` adjusts Raft's membership to the registry, as far as that is safe at the moment. The rest
 //!    continues in the background.
 //!
@@ -33,7 +33,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest that a token may be valid: a month.
 const TOKEN_SECONDS_MAX: u64 = 31 * 24 * 3600;
 
-/// Whether a request changes the members. The leader carries such requests out one at a time, under its mutex `busy`.
+/// Whether a request changes the members. The leader carries such requests out one at a time, under `change_lock`.
 fn changes_a_member(request: &MemberRequest) -> bool {
     use MemberRequest::{Add, AddWitness, Demote, Promote, Remove, RemoveWitness, SetAddress};
     matches!(
@@ -46,7 +46,8 @@ impl MembershipManager {
     /// Does what an operator asked for, here or by way of the leader. Waits up to `time` for a leader.
     ///
     /// # Errors
-    /// Nothing was changed.
+    /// The request was refused. After `Unavailable`, it may still take effect, because only the answer may be lost.
+    // RENAME ask -> administer
     pub async fn ask(&self, request: MemberRequest, time: Duration) -> Result<Told, MemberRefusal> {
         let deadline = Instant::now() + time;
         let name = self.roster.now().name_of(self.own_id);
@@ -54,7 +55,7 @@ impl MembershipManager {
             matches!(&request, MemberRequest::Remove { name: removed } if *removed == name);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.ask_once(&request, left).await {
+            match self.send_to_leader(&request, left).await {
                 Err(MemberRefusal::NoLeader(_)) if left > RETRY_DELAY => sleep(RETRY_DELAY).await,
                 // The leader closes its connection to a node that it has removed, possibly before it has answered. So
                 // the lost answer counts as a success if this node is told of its removal soon afterwards.
@@ -76,14 +77,14 @@ impl MembershipManager {
 
     /// Makes one attempt with the present leader. `NoLeader` means that the request was not carried out, and may be
     /// repeated.
-    async fn ask_once(
+    async fn send_to_leader(
         &self,
         request: &MemberRequest,
         time: Duration,
     ) -> Result<Told, MemberRefusal> {
         let leader = self.leader()?;
         if leader == self.own_id {
-            return self.decide_within(request.clone(), time).await;
+            return self.execute_within(request.clone(), time).await;
         }
         let message = (request.clone(), time.as_millis() as u64);
         match AdministerCall::call(&self.mesh, leader, &message, time).await {
@@ -95,7 +96,7 @@ impl MembershipManager {
 
     /// On the leader: carries out what an operator asked for. A change that has begun but is not done after `time` is
     /// reported as accepted.
-    pub(super) async fn decide_within(
+    pub(super) async fn execute_within(
         &self,
         request: MemberRequest,
         time: Duration,
@@ -107,12 +108,13 @@ impl MembershipManager {
         }
         let deadline = Instant::now() + time;
         // Waiting for the mutex has its own timeout error: a request that has not even begun is not "accepted".
-        let take_turn =
-            async { if changes_a_member(&request) { Some(self.busy.lock().await) } else { None } };
+        let take_turn = async {
+            if changes_a_member(&request) { Some(self.change_lock.lock().await) } else { None }
+        };
         let too_busy =
             |_| unavailable("the leader is busy with another change of the members; try again");
         let _one_change = timeout_at(deadline, take_turn).await.map_err(too_busy)?;
-        let decided = timeout_at(deadline, self.decide(request)).await;
+        let decided = timeout_at(deadline, self.execute(request)).await;
         decided.unwrap_or_else(|_| {
             Ok(Told::Accepted {
                 what: "the change was not done in time; it continues in the background".into(),
@@ -121,7 +123,7 @@ impl MembershipManager {
     }
 
     /// On the leader: passes each kind of request to its handler.
-    async fn decide(&self, request: MemberRequest) -> Result<Told, MemberRefusal> {
+    async fn execute(&self, request: MemberRequest) -> Result<Told, MemberRefusal> {
         match request {
             MemberRequest::ListTokens => Ok(Told::Tokens { tokens: self.tokens() }),
             MemberRequest::CreateToken { learner, ttl_seconds } => {
@@ -142,6 +144,18 @@ impl MembershipManager {
             MemberRequest::CaStatus => self.ca_status().await,
             MemberRequest::UpgradeFiles => self.upgrade_files().await,
         }
+    }
+
+    /// Reports how far the files of an older format are converted, and rebuilds their database once all are.
+    async fn upgrade_files(&self) -> Result<Told, MemberRefusal> {
+        let Some(files) = self.files.get() else {
+            return Err(if self.config.has_files() {
+                unavailable("the leader is starting")
+            } else {
+                MemberRefusal::Refused("LiteFS holds no files".into())
+            });
+        };
+        Ok(Told::Files { upgrade: files.packer.upgrade().await.map_err(unavailable)? })
     }
 
     /// Lists the join tokens, without their secrets.
@@ -193,15 +207,15 @@ impl MembershipManager {
         learner: bool,
     ) -> Result<Told, MemberRefusal> {
         check_member(&name, &address)?;
-        let known = self.current_members().await;
-        if known.by_name(&name).is_some() {
+        let members = self.current_members().await;
+        if members.by_name(&name).is_some() {
             return Err(MemberRefusal::Conflict(format!(
                 "there is a member named {name:?} already"
             )));
         }
         // `None` says that the address is for a new member, and not for one that moves.
-        address::check(&known, None, &address)?;
-        let id = self.next_number(&known);
+        address::check(&members, None, &address)?;
+        let id = self.next_node_id(&members);
         let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
         let record = Node { name: name.clone(), address, part };
         self.change_registry(Change::Register { node: id, record }).await?;
@@ -209,63 +223,75 @@ impl MembershipManager {
         Ok(Told::Done { name, id })
     }
 
-    /// Makes a member a voter or a learner, or removes it. If an earlier change of this member is accepted but still
-    /// waits, asking for the role that the member has now cancels that change.
-    async fn set_role(&self, name: &str, part: IntendedRole) -> Result<Told, MemberRefusal> {
-        let known = self.current_members().await;
-        let id = known.by_name(name);
-        let id =
-            id.ok_or_else(|| MemberRefusal::Unknown(format!("there is no member named {name:?}")))?;
-        let votes = known.voters.contains(&id);
+    /// Refuses a change of a member's role that comes too late, that changes nothing, or that would cost the quorum.
+    fn check_role_change(
+        &self,
+        members: &MemberList,
+        id: NodeId,
+        name: &str,
+        role: IntendedRole,
+    ) -> Result<(), MemberRefusal> {
+        let votes = members.voters.contains(&id);
         let has_waiting_change = self.waiting_change(id).is_some();
-        let is_removed =
-            self.raft.state().registry().intended_role(id) == Some(IntendedRole::Removed);
-
-        // Refuse a request that comes too late, that changes nothing, or that would cost the quorum.
-        match part {
-            IntendedRole::Voter | IntendedRole::Learner if is_removed => {
-                return Err(MemberRefusal::Conflict(format!(
+        match role {
+            IntendedRole::Voter | IntendedRole::Learner if self.is_removal_final(id) => {
+                Err(MemberRefusal::Conflict(format!(
                     "the removal of {name} is final already; it can join again afterwards"
-                )));
+                )))
             }
             IntendedRole::Voter if votes && !has_waiting_change => {
-                return Err(MemberRefusal::Conflict(format!("{name} votes already")));
+                Err(MemberRefusal::Conflict(format!("{name} votes already")))
             }
             IntendedRole::Learner if !votes && !has_waiting_change => {
-                return Err(MemberRefusal::Conflict(format!("{name} is a learner already")));
+                Err(MemberRefusal::Conflict(format!("{name} is a learner already")))
             }
-            IntendedRole::Voter if !votes => self.check_quorum_with(&known, id, name)?,
+            IntendedRole::Voter if !votes => self.check_quorum_with(members, id, name),
             IntendedRole::Learner | IntendedRole::Removed if votes => {
-                self.check_quorum_without(&known, id, name)?;
+                self.check_quorum_without(members, id, name)
             }
-            _ => {}
+            _ => Ok(()),
         }
+    }
 
-        if id == self.own_id && part != IntendedRole::Voter {
-            // A leader cannot take its own vote away, so another node has to lead first. `NoLeader` makes `ask` retry
+    /// A voter is removed in two stages. It is `Leaving` until its removal is safe, and only then `Removed` for good.
+    fn is_removal_final(&self, id: NodeId) -> bool {
+        self.raft.state().registry().intended_role(id) == Some(IntendedRole::Removed)
+    }
+
+    /// Makes a member a voter or a learner, or removes it. If an earlier change of this member is accepted but still
+    /// waits, asking for the role that the member has now cancels that change.
+    async fn set_role(&self, name: &str, role: IntendedRole) -> Result<Told, MemberRefusal> {
+        let members = self.current_members().await;
+        let id = members.by_name(name);
+        let id =
+            id.ok_or_else(|| MemberRefusal::Unknown(format!("there is no member named {name:?}")))?;
+        self.check_role_change(&members, id, name, role)?;
+
+        if id == self.own_id && role != IntendedRole::Voter {
+            // A leader cannot take its own vote away, so another node has to lead first. `NoLeader` makes the caller retry
             // with the new leader.
-            let to = self.hand_over(&known.voters).await.map_err(unavailable)?;
-            tracing::info!(to = known.name_of(to), "handed over before leaving");
+            let to = self.hand_over(&members.voters).await.map_err(unavailable)?;
+            tracing::info!(to = members.name_of(to), "handed over before leaving");
             return Err(MemberRefusal::NoLeader(
                 "the leadership was handed over to another node; try again".into(),
             ));
         }
 
         // Write the intended role into the registry, and let Raft follow as far as it can now.
-        let member = known.members.get(&id);
+        let member = members.members.get(&id);
         let address = member.map_or_default(|member| member.address.clone());
-        // A voter is first marked as leaving. It stays a full member until its removal is safe.
-        let record = if part == IntendedRole::Removed && votes && !is_removed {
-            Node::leaving(known.name_of(id))
+        let votes = members.voters.contains(&id);
+        let record = if role == IntendedRole::Removed && votes && !self.is_removal_final(id) {
+            Node::leaving(members.name_of(id))
         } else {
-            Node { name: known.name_of(id), address, part }
+            Node { name: members.name_of(id), address, part: role }
         };
         self.change_registry(Change::Register { node: id, record }).await?;
         self.reconcile_and_wait().await?;
         // Tell the operator if Raft has not followed yet. Large files are replicated outside the log, so a voter can go
         // only when enough of the others have copies.
         let votes_now = self.raft.membership().borrow().voters.contains(&id);
-        let what = match (part, votes_now) {
+        let what = match (role, votes_now) {
             (IntendedRole::Voter, false) => Some(format!("{name} votes once it has caught up")),
             (IntendedRole::Learner | IntendedRole::Removed, true) => Some(format!(
                 "{name} stops voting once a quorum of the other voters has all large files"
@@ -283,11 +309,11 @@ impl MembershipManager {
     /// Refuses to make a member a voter if no majority of the resulting voters is reachable.
     fn check_quorum_with(
         &self,
-        known: &MemberList,
+        members: &MemberList,
         id: NodeId,
         name: &str,
     ) -> Result<(), MemberRefusal> {
-        let mut voters = known.voters.clone();
+        let mut voters = members.voters.clone();
         voters.insert(id);
         if self.mesh.reaches_majority(&voters) {
             return Ok(());
@@ -302,11 +328,11 @@ impl MembershipManager {
     /// Refuses to take a member's vote away if no majority of the remaining voters is reachable.
     fn check_quorum_without(
         &self,
-        known: &MemberList,
+        members: &MemberList,
         id: NodeId,
         name: &str,
     ) -> Result<(), MemberRefusal> {
-        let rest: BTreeSet<NodeId> = known.voters.iter().copied().filter(|v| *v != id).collect();
+        let rest: BTreeSet<NodeId> = members.voters.iter().copied().filter(|v| *v != id).collect();
         if rest.is_empty() {
             return Err(MemberRefusal::Refused(format!(
                 "{name} is the last voter: without it there is no cluster"

@@ -65,7 +65,7 @@ impl MembershipManager {
     /// Checks the request, signs the certificate, and adds the node as a member.
     async fn try_admit(&self, request: &JoinRequest) -> Result<JoinAnswer, MemberRefusal> {
         // The leader makes one change of the members at a time.
-        let _one_change = self.busy.lock().await;
+        let _one_change = self.change_lock.lock().await;
         let refused = |why: &dyn std::fmt::Display| MemberRefusal::Refused(why.to_string());
         let state = self.raft.state();
         let token = state.registry().tokens().get(&request.token_id);
@@ -89,7 +89,7 @@ impl MembershipManager {
             ca.sign(&request.name, &request.request_pem, validity).map_err(|e| refused(&e))?;
 
         // Add the node to the registry, unless an earlier attempt has done so.
-        let known = self.roster.now();
+        let members = self.roster.now();
         let node = match token.state {
             // The same key has used this token under the same name, so the first answer was lost. The node keeps its
             // id.
@@ -99,7 +99,7 @@ impl MembershipManager {
                 node
             }
             _ => {
-                if let Some(other) = known.by_name(&request.name) {
+                if let Some(other) = members.by_name(&request.name) {
                     let is_leaving = state
                         .registry()
                         .nodes()
@@ -109,8 +109,8 @@ impl MembershipManager {
                     return Err(refused(&format!("{}{advice}", Refused::NameTaken)));
                 }
                 // `None` says that the address is for a new member, and not for one that moves.
-                address::check(&known, None, &request.address)?;
-                let node = self.next_number(&known);
+                address::check(&members, None, &request.address)?;
+                let node = self.next_node_id(&members);
                 let change = Change::Admit {
                     token: request.token_id.clone(),
                     key_sha256,
@@ -154,8 +154,8 @@ impl MembershipManager {
         if !self.leads() {
             return Err(MemberRefusal::NoLeader("this node does not lead; ask the leader".into()));
         }
-        let known = self.roster.now();
-        let member = known.members.get(&from).ok_or_else(|| refused("you are not a member"))?;
+        let members = self.roster.now();
+        let member = members.members.get(&from).ok_or_else(|| refused("you are not a member"))?;
         let state = self.raft.state();
         let authority = state.registry().authority();
         let authority =
@@ -168,8 +168,8 @@ impl MembershipManager {
 
 /// Whether the node was let in under this name, and has not been removed since.
 fn is_still_member(state: &State, node: NodeId, name: &str) -> bool {
-    let known = state.registry().nodes().get(&node);
-    known.is_some_and(|known| known.name == name && known.part != IntendedRole::Removed)
+    let record = state.registry().nodes().get(&node);
+    record.is_some_and(|record| record.name == name && record.part != IntendedRole::Removed)
 }
 
 /// Logs a warning if another node's clock is far from this one's.

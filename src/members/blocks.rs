@@ -7,11 +7,9 @@
 //! *published*, that is, committed. A node's *progress* is the number up to which it has all blocks. Nodes fetch the
 //! blocks that they lack in the background. The leader changes the voters in these steps:
 //!
-//! 1. `first_with_blocks` picks a set of new voters in which a quorum has all blocks so far.
-//! 2. `prepare_voters` announces that set in the tree, so that later blocks go to a quorum of it too, and checks again.
+//! 1. `first_choice_with_blocks` picks a set of new voters in which a quorum has all blocks so far.
+//! 2. `announce_voters` names that set in the tree, so that later blocks go to a quorum of it too, and checks again.
 //! 3. The caller changes the voters in Raft. If it does not, `withdraw_announced_voters` takes the announcement back.
-//!
-//! The leader's part in `litefs-py files upgrade` is here too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,9 +17,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::membership::{MembershipManager, unavailable};
+use super::membership::MembershipManager;
 use super::steps::Voters;
-use litefs_py_base::members::{MemberRefusal, Told};
 use litefs_py_base::{DatabaseName, NodeId, QuorumSet};
 use litefs_py_files::FileError;
 
@@ -29,37 +26,61 @@ use litefs_py_files::FileError;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A node that is not known to have all blocks.
+#[derive(PartialEq, Eq)]
+pub(super) enum Lack {
+    /// The node has not answered.
+    Silent,
+    /// The node's progress is too low.
+    Behind,
+}
+
 /// Why the blocks allow no change of the voters now.
-pub(super) enum Shortage {
-    /// These nodes may lack blocks. Each comes with its progress, if it has answered.
-    On(BTreeMap<NodeId, Option<i64>>),
+pub(super) enum Obstacle {
+    NodesLackBlocks(BTreeMap<NodeId, Lack>),
     /// This node does not serve its files yet.
     Starting,
     /// The tree cannot be read or written.
     Tree(FileError),
 }
 
+/// Whether the `next` voters may replace the `present` ones, if only the nodes in `lacking` may lack blocks.
+fn has_quorum_with_blocks(
+    next: &Voters,
+    present: &Voters,
+    lacking: &BTreeMap<NodeId, Lack>,
+) -> bool {
+    // A node whose program is too old for blocks never answers, and must not begin to vote.
+    let is_any_new_voter_silent =
+        next.difference(present).any(|id| lacking.get(id) == Some(&Lack::Silent));
+    !is_any_new_voter_silent
+        && QuorumSet::from_voters(next.iter().copied()).is_met(|id| !lacking.contains_key(&id))
+}
+
 impl MembershipManager {
     /// `choices` are the possible sets of new voters, the best first. Returns the index of the first one in which a
     /// quorum has all blocks so far. This announces nothing to writers, so a candidate that cannot store blocks does
     /// not hold them up.
-    pub(super) async fn first_with_blocks(&self, choices: &[Voters]) -> Result<usize, Shortage> {
+    pub(super) async fn first_choice_with_blocks(
+        &self,
+        choices: &[Voters],
+    ) -> Result<usize, Obstacle> {
         let Some(files) = self.files.get() else {
             // `files` is unset while this node starts, and in a cluster without files. Without a tree there are no
             // blocks, so the first choice will do.
             let has_tree =
                 self.config.has_files() && self.databases.find(&DatabaseName::tree()).is_some();
-            return if has_tree { Err(Shortage::Starting) } else { Ok(0) };
+            return if has_tree { Err(Obstacle::Starting) } else { Ok(0) };
         };
-        let needed = files.retention.last_published().map_err(Shortage::Tree)?;
+        let needed = files.retention.last_published().map_err(Obstacle::Tree)?;
         self.wait_for_blocks(choices, needed).await
     }
 
     /// Announces the new voters in the tree, so that writers send every later block to a quorum of them too. Succeeds
     /// if a quorum of them has all earlier blocks.
-    pub(super) async fn prepare_voters(&self, voters: &Voters) -> Result<(), Shortage> {
+    pub(super) async fn announce_voters(&self, voters: &Voters) -> Result<(), Obstacle> {
         let Some(files) = self.files.get() else { return Ok(()) };
-        let needed = files.retention.announce_voters(voters).await.map_err(Shortage::Tree)?;
+        let needed = files.retention.announce_voters(voters).await.map_err(Obstacle::Tree)?;
         self.wait_for_blocks(std::slice::from_ref(voters), needed).await.map(drop)
     }
 
@@ -69,52 +90,52 @@ impl MembershipManager {
         &self,
         choices: &[Voters],
         needed: Option<i64>,
-    ) -> Result<usize, Shortage> {
+    ) -> Result<usize, Obstacle> {
         let Some(needed) = needed else { return Ok(0) };
         let present = self.raft.membership().borrow().voters.clone();
         // If there are no blocks (`needed` is 0), only the nodes that would begin to vote are asked.
         let asked = choices.iter().flatten().filter(|id| needed > 0 || !present.contains(id));
-        // The nodes that are not known to have all blocks, each with its progress, or `None` if it has not answered.
-        let mut lacking: BTreeMap<_, _> = asked.map(|id| (*id, None)).collect();
+        let mut lacking: BTreeMap<_, _> = asked.map(|id| (*id, Lack::Silent)).collect();
         let deadline = Instant::now() + FETCH_TIMEOUT;
         loop {
-            let ask_progress = async |id: NodeId| {
-                (id, timeout(FETCH_TIMEOUT, self.blocks.progress_of(id)).await.ok().flatten())
+            let ask = async |id: NodeId| match timeout(FETCH_TIMEOUT, self.blocks.progress_of(id))
+                .await
+                .ok()
+                .flatten()
+            {
+                None => Some((id, Lack::Silent)),
+                Some(progress) if progress < needed => Some((id, Lack::Behind)),
+                Some(_) => None,
             };
-            let questions: Vec<_> = lacking.into_keys().map(ask_progress).collect();
-            lacking = join_all(questions).await.into_iter().collect();
-            lacking.retain(|_, progress| progress.is_none_or(|progress| progress < needed));
-            let is_ready = |voters: &Voters| {
-                // A node whose program is too old for blocks never answers, and must not begin to vote.
-                let all_new_voters_answer =
-                    voters.difference(&present).all(|id| lacking.get(id) != Some(&None));
-                all_new_voters_answer
-                    && QuorumSet::from_voters(voters.iter().copied())
-                        .is_met(|id| !lacking.contains_key(&id))
-            };
+            let questions: Vec<_> = lacking.into_keys().map(ask).collect();
+            lacking = join_all(questions).await.into_iter().flatten().collect();
+            let is_ready = |next: &Voters| has_quorum_with_blocks(next, &present, &lacking);
             if let Some(index) = choices.iter().position(is_ready) {
                 return Ok(index);
             }
             if Instant::now() >= deadline {
-                return Err(Shortage::On(lacking));
+                return Err(Obstacle::NodesLackBlocks(lacking));
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Tells the operator why the change to these voters has to wait.
-    pub(super) fn explain_shortage(&self, shortage: &Shortage, voters: &Voters) -> String {
-        let lacking = match shortage {
-            Shortage::On(lacking) => lacking,
-            Shortage::Starting => return "the leader is starting".into(),
-            Shortage::Tree(error) => {
+    pub(super) fn explain_obstacle(&self, obstacle: &Obstacle, voters: &Voters) -> String {
+        let lacking = match obstacle {
+            Obstacle::NodesLackBlocks(lacking) => lacking,
+            Obstacle::Starting => return "the leader is starting".into(),
+            Obstacle::Tree(error) => {
                 return format!("the leader cannot check the large files: {error}");
             }
         };
-        let known = self.roster.now();
+        let members = self.roster.now();
         let fault = |id: &NodeId| {
-            let what = if lacking.get(id)?.is_some() { "lacks some" } else { "does not answer" };
-            Some(format!("{} {what}", known.name_of(*id)))
+            let what = match lacking.get(id)? {
+                Lack::Behind => "lacks some",
+                Lack::Silent => "does not answer",
+            };
+            Some(format!("{} {what}", members.name_of(*id)))
         };
         let faults: Vec<_> = voters.iter().filter_map(fault).collect();
         format!("a quorum of the new voters needs all large files, but {}", faults.join(" and "))
@@ -122,13 +143,13 @@ impl MembershipManager {
 
     /// Tells the block store which members are being removed. Such a member need not say which blocks it has, or a dead
     /// one could never be replaced.
-    pub(super) fn tell_blocks_who_leaves(&self) {
+    pub(super) fn report_leaving_to_block_store(&self) {
         let state = self.raft.state();
         let leaving = state.registry().nodes().iter().filter(|(_, node)| !node.stays());
         self.blocks.set_leaving(leaving.map(|(id, _)| *id).collect());
     }
 
-    /// Withdraws the announcement of [`Self::prepare_voters`], if the tree names other voters than the present
+    /// Withdraws the announcement of [`Self::announce_voters`], if the tree names other voters than the present
     /// `voters`. Call this only while no change of the voters is under way.
     pub(super) async fn withdraw_announced_voters(&self, voters: &BTreeSet<NodeId>) {
         if let Some(files) = self.files.get()
@@ -136,17 +157,5 @@ impl MembershipManager {
         {
             tracing::debug!(%error, "the tree still names other voters");
         }
-    }
-
-    /// On the leader: reports how far the files of an older format are converted, and rebuilds the tree once all are.
-    pub(super) async fn upgrade_files(&self) -> Result<Told, MemberRefusal> {
-        let Some(files) = self.files.get() else {
-            return Err(if self.config.has_files() {
-                unavailable("the leader is starting")
-            } else {
-                MemberRefusal::Refused("LiteFS holds no files".into())
-            });
-        };
-        Ok(Told::Files { upgrade: files.packer.upgrade().await.map_err(unavailable)? })
     }
 }

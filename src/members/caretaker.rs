@@ -5,7 +5,7 @@
 //! | [`follow_members`] | Follows the Raft log's list of members, and connects or disconnects nodes accordingly |
 //! | [`listen_for_removal`] | Stops this node when another member says that it was removed |
 //! | [`keep_certificate`] | Renews this node's certificate |
-//! | [`maintain_membership`] | Announces this node's address. On the leader, it also finishes changes of the members, continues a rotation of the cluster's CA, and compares clocks. |
+//! | [`maintain_membership`] | Announces this node's address, and tells the mesh and the store of large files about the members. On the leader, it also finishes changes of the members, continues a rotation of the cluster's CA, and compares clocks. |
 //!
 //! The *roster* is this node's own copy of the list of members. Its `index` is the log entry that it comes from, or
 //! `None` while it comes from the configuration. The *mesh* is the set of TLS connections to the members on the roster.
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 use super::admission::check_clock;
-use super::endpoints::{HereCall, LeaveCall, RenewCall};
+use super::endpoints::{NewAddressCall, RemovedCall, RenewCall};
 use super::founding;
 use super::membership::{MembershipManager, unavailable};
 use super::returning::StrangerRefusal;
@@ -38,39 +38,39 @@ use litefs_py_supervision::Job;
 /// (docs/internals/decisions/few-wake-ups.md).
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a removed node may take to acknowledge that it was removed.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+const REMOVED_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the certificate is checked, and how long the leader may take to sign a new one.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the leader compares the nodes' clocks.
 const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
 /// How long the leader may take to change this node's address in the log.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long another node may take to note this node's new address (`HereCall`).
-const HERE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long another node may take to note this node's new address (`NewAddressCall`).
+const NEW_ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The file in the data directory with the address that this node has announced.
 const ANNOUNCED_FILE: &str = "address";
 
 /// Keeps the roster and the mesh up to date with the log's list of members. Runs until the node stops.
-pub async fn follow_members(membership: Arc<MembershipManager>, arbiter: Arc<Arbiter>) {
-    let mut changes = membership.raft.membership();
-    let known = membership.roster.now();
-    // `remember` writes the members into a file beside the certificate. If the data directory is ever lost, that file
+pub async fn follow_members(manager: Arc<MembershipManager>, arbiter: Arc<Arbiter>) {
+    let mut changes = manager.raft.membership();
+    let members = manager.roster.now();
+    // `save_founding_file` writes the members beside the certificate. If the data directory is ever lost, that file
     // lets the node find them, and keeps it from founding a second cluster.
-    if known.index.is_some() && membership.raft.applied().borrow().is_some() {
-        founding::remember(&membership.config, &known);
+    if members.index.is_some() && manager.raft.applied().borrow().is_some() {
+        founding::remember(&manager.config, &members);
     }
     // This remembers since when an unknown node is being refused, so that the error is logged only once.
     let mut refusal = StrangerRefusal::default();
     loop {
         changes.mark_unchanged();
-        let before = membership.roster.now();
+        let before = manager.roster.now();
         // A node that was away refuses the members that have joined meanwhile, perhaps even the leader. So if an
         // unknown node connects, it asks the members that it knows for a newer list.
-        if membership.learn_of_new_members(&mut refusal).await {
-            act_on_roster(&membership, &arbiter, &before).await;
+        if manager.learn_of_new_members(&mut refusal).await {
+            act_on_roster(&manager, &arbiter, &before).await;
         }
-        follow_log_once(&membership, &arbiter).await;
+        follow_log_once(&manager, &arbiter).await;
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
             () = sleep(POLL_INTERVAL) => {}
@@ -79,39 +79,38 @@ pub async fn follow_members(membership: Arc<MembershipManager>, arbiter: Arc<Arb
 }
 
 /// Updates the roster if Raft's members or the registry's removed nodes differ from it.
-async fn follow_log_once(membership: &MembershipManager, arbiter: &Arbiter) {
-    let before = membership.roster.now();
-    let same_members = membership.raft.membership().borrow().index == before.index;
-    if same_members && removed_members(membership).keys().all(|id| before.removed.contains_key(id))
-    {
+async fn follow_log_once(manager: &MembershipManager, arbiter: &Arbiter) {
+    let before = manager.roster.now();
+    let same_members = manager.raft.membership().borrow().index == before.index;
+    if same_members && removed_members(manager).keys().all(|id| before.removed.contains_key(id)) {
         return;
     }
-    // The roster drops members only if this node is up to date, because a node that catches up passes old lists.
-    let is_up_to_date = is_current(membership).await;
-    let in_log = membership.raft.membership().borrow().clone();
-    let removed = removed_members(membership);
-    let has_changed = membership.roster.follow(&in_log, removed, is_up_to_date);
+    // A node that catches up replays old lists, so the roster has to know whether this node is up to date.
+    let is_up_to_date = is_current(manager).await;
+    let in_log = manager.raft.membership().borrow().clone();
+    let removed = removed_members(manager);
+    let has_changed = manager.roster.follow(&in_log, removed, is_up_to_date);
     if has_changed {
-        act_on_roster(membership, arbiter, &before).await;
+        act_on_roster(manager, arbiter, &before).await;
     }
 }
 
 /// Connects to the members that the roster has gained since it was `before`, and disconnects those that it has lost.
-async fn act_on_roster(membership: &MembershipManager, arbiter: &Arbiter, before: &MemberList) {
-    let known = membership.roster.now();
-    if known.index.is_some() {
-        founding::remember(&membership.config, &known);
+async fn act_on_roster(manager: &MembershipManager, arbiter: &Arbiter, before: &MemberList) {
+    let members = manager.roster.now();
+    if members.index.is_some() {
+        founding::remember(&manager.config, &members);
     }
-    tell_mesh(membership);
-    let gone = before.members.keys().filter(|id| !known.members.contains_key(id));
-    let gone: Vec<NodeId> = gone.copied().filter(|id| *id != membership.own_id).collect();
-    if membership.leads() {
+    tell_mesh(manager);
+    let gone = before.members.keys().filter(|id| !members.members.contains_key(id));
+    let gone: Vec<NodeId> = gone.copied().filter(|id| *id != manager.own_id).collect();
+    if manager.leads() {
         // Tell the removed nodes of their removal now, before `set_peers` closes the connections to them.
         let calls =
-            gone.iter().map(|id| LeaveCall::call(&membership.mesh, *id, &(), LEAVE_TIMEOUT));
+            gone.iter().map(|id| RemovedCall::call(&manager.mesh, *id, &(), REMOVED_TIMEOUT));
         futures::future::join_all(calls).await;
     }
-    if let Err(error) = membership.mesh.set_peers(known.peers()) {
+    if let Err(error) = manager.mesh.set_peers(members.peers()) {
         tracing::error!(%error, "cannot connect to the members that the log lists");
     }
     for id in gone {
@@ -121,8 +120,8 @@ async fn act_on_roster(membership: &MembershipManager, arbiter: &Arbiter, before
 }
 
 /// The former members, as far as this node has applied the log.
-fn removed_members(membership: &MembershipManager) -> BTreeMap<NodeId, String> {
-    let state = membership.raft.state();
+fn removed_members(manager: &MembershipManager) -> BTreeMap<NodeId, String> {
+    let state = manager.raft.state();
     let nodes = state.registry().nodes().iter();
     let removed = nodes.filter(|(_, node)| node.part == IntendedRole::Removed);
     removed.map(|(id, node)| (*id, node.name.clone())).collect()
@@ -130,92 +129,93 @@ fn removed_members(membership: &MembershipManager) -> BTreeMap<NodeId, String> {
 
 /// Tells the mesh what it has to exchange with other nodes when they connect: the log index of this node's list of
 /// members, the removed members, and the cluster's version.
-pub fn tell_mesh(membership: &MembershipManager) {
-    let known = membership.roster.now();
-    let applied = membership.raft.applied().borrow().map(|entry| entry.index);
-    // Other nodes take the index as proof of membership, so it is passed on only once its entry is applied. Before
-    // that, the entry may never be committed.
-    let index = known.index.filter(|index| applied.is_some_and(|applied| applied >= *index));
-    let version = membership.raft.cluster_version();
-    membership.mesh.set_log_members(LogMembers { index, removed: known.removed.clone(), version });
+pub fn tell_mesh(manager: &MembershipManager) {
+    let members = manager.roster.now();
+    let applied = manager.raft.applied().borrow().map(|entry| entry.index);
+    // Other nodes take the index as proof that this node is a member, so it is passed on only once its entry is
+    // applied. Before that, the entry may never be committed.
+    let index = members.index.filter(|index| applied.is_some_and(|applied| applied >= *index));
+    let version = manager.raft.cluster_version();
+    manager.mesh.set_log_members(LogMembers { index, removed: members.removed.clone(), version });
 }
 
 /// Waits until another member says that this node was removed, and then tells the node to stop. A node that was away
 /// cannot learn that from its own log.
-pub async fn listen_for_removal(membership: Arc<MembershipManager>) {
-    let mut removed_by = membership.mesh.removed_by();
+pub async fn listen_for_removal(manager: Arc<MembershipManager>) {
+    let mut removed_by = manager.mesh.removed_by();
     if let Ok(by) = removed_by.wait_for(Option::is_some).await
         && let Some(by) = *by
     {
-        membership.note_removal_by(by);
+        manager.note_removal_by(by);
     }
 }
 
 /// Whether this node has applied everything that the leader has committed by now. This asks the leader. The node's own
 /// commit index would not do: while the node catches up, that covers only the entries that it was sent so far.
-async fn is_current(membership: &MembershipManager) -> bool {
-    let Ok(committed) = membership.raft.read_index(POLL_INTERVAL).await else { return false };
-    membership.raft.status().applied.is_some_and(|applied| applied.index >= committed.index)
+async fn is_current(manager: &MembershipManager) -> bool {
+    let Ok(committed) = manager.raft.read_index(POLL_INTERVAL).await else { return false };
+    manager.raft.status().applied.is_some_and(|applied| applied.index >= committed.index)
 }
 
 /// Renews this node's certificate whenever that is due, until the node stops.
-pub async fn keep_certificate(membership: Arc<MembershipManager>) {
+pub async fn keep_certificate(manager: Arc<MembershipManager>) {
     let renew = || async {
-        update_trusted_cas(&membership);
+        update_trusted_cas(&manager);
         // An expired certificate is replaced by an interim one first, so that the node can reach the leader.
-        membership.bridge_expiry();
-        renew_certificate_if_due(&membership).await
+        manager.bridge_expiry();
+        renew_certificate_if_due(&manager).await
     };
     sleep(POLL_INTERVAL).await;
     Job::new("renewing the certificate", CERTIFICATE_INTERVAL).repeat(renew).await;
 }
 
 /// Runs the periodic checks once a second, until the node stops.
-pub async fn maintain_membership(membership: Arc<MembershipManager>) {
+pub async fn maintain_membership(manager: Arc<MembershipManager>) {
     let mut clocks_compared: Option<Instant> = None;
     let mut rotation_delay = RotationDelay::default();
     let mut is_announced = false;
     loop {
         sleep(POLL_INTERVAL).await;
-        tell_mesh(&membership);
-        membership.tell_blocks_who_leaves();
-        update_trusted_cas(&membership);
+        tell_mesh(&manager);
+        // The store of large files does not wait for answers of members that are being removed.
+        manager.report_leaving_to_block_store();
+        update_trusted_cas(&manager);
         if !is_announced {
-            is_announced = announce_address(&membership).await.unwrap_or_else(|error| {
+            is_announced = announce_address(&manager).await.unwrap_or_else(|error| {
                 tracing::debug!(%error, "this node's address is not announced yet");
                 false
             });
         }
-        if !membership.leads() {
+        if !manager.leads() {
             // A follower only fetches the reasons why changes of the members wait, for its status.
-            membership.ask_wait_reasons().await;
+            manager.ask_wait_reasons().await;
             continue;
         }
-        adopt_configured_ca(&membership).await;
-        // `busy` allows one change of the members at a time. If an operator's request holds it, this round is skipped.
-        if let Ok(_one_change) = membership.busy.try_lock() {
+        adopt_configured_ca(&manager).await;
+        // `change_lock` allows one change of the members at a time. If an operator's request holds it, this round is skipped.
+        if let Ok(_one_change) = manager.change_lock.try_lock() {
             // `reconcile` brings Raft's membership into line with the registry.
-            if let Err(error) = membership.reconcile().await {
+            if let Err(error) = manager.reconcile().await {
                 tracing::debug!(%error, "the change of the members is not finished yet");
             }
-            membership.continue_rotation(&mut rotation_delay).await;
+            manager.continue_rotation(&mut rotation_delay).await;
         }
         if clocks_compared.is_none_or(|at| at.elapsed() > CLOCK_INTERVAL) {
             clocks_compared = Some(Instant::now());
-            compare_clocks(&membership).await;
+            compare_clocks(&manager).await;
         }
     }
 }
 
 /// Trusts the CAs that the log lists.
-fn update_trusted_cas(membership: &MembershipManager) {
-    let state = membership.raft.state();
+fn update_trusted_cas(manager: &MembershipManager) {
+    let state = manager.raft.state();
     let Some(authority) = state.registry().authority() else { return };
     let trusted = authority.trusted_pem();
-    if trusted == membership.certificates.ca_pem() {
+    if trusted == manager.certificates.ca_pem() {
         return;
     }
-    match membership.certificates.trust(&membership.mesh, &trusted) {
+    match manager.certificates.trust(&manager.mesh, &trusted) {
         Ok(()) => tracing::info!("the trusted CAs changed"),
         // The old CA signed this node's certificate, which has to be renewed first.
         Err(error) => tracing::debug!(%error, "the trusted CAs cannot change yet"),
@@ -224,36 +224,36 @@ fn update_trusted_cas(membership: &MembershipManager) {
 
 /// Renews the certificate if it expires soon, or is not from the CA that signs now. Without a CA in the log, the
 /// certificates come from elsewhere, and nothing is done.
-async fn renew_certificate_if_due(membership: &MembershipManager) -> Result<(), MemberRefusal> {
-    let state = membership.raft.state();
+async fn renew_certificate_if_due(manager: &MembershipManager) -> Result<(), MemberRefusal> {
+    let state = manager.raft.state();
     let Some(authority) = state.registry().authority() else { return Ok(()) };
-    if membership.certificates.is_due(&authority.signs.certificate_pem) {
-        renew(membership).await?;
+    if manager.certificates.is_due(&authority.signs.certificate_pem) {
+        renew(manager).await?;
         tracing::info!("this node's certificate was renewed");
     }
     Ok(())
 }
 
 /// Creates a new key, asks the leader to sign a certificate for it, and begins to use both.
-async fn renew(membership: &MembershipManager) -> Result<(), MemberRefusal> {
+async fn renew(manager: &MembershipManager) -> Result<(), MemberRefusal> {
     let (key_pem, request) = request_certificate().map_err(unavailable)?;
-    let leader = membership.leader()?;
-    let chain_pem = if leader == membership.own_id {
-        membership.renew(membership.own_id, &request)?
+    let leader = manager.leader()?;
+    let chain_pem = if leader == manager.own_id {
+        manager.renew(manager.own_id, &request)?
     } else {
-        let answer = RenewCall::call(&membership.mesh, leader, &request, CERTIFICATE_INTERVAL);
+        let answer = RenewCall::call(&manager.mesh, leader, &request, CERTIFICATE_INTERVAL);
         answer.await.map_err(unavailable)?
     };
     let identity = Identity { chain_pem, key_pem };
-    membership.certificates.install_identity(&membership.mesh, identity).map_err(unavailable)
+    manager.certificates.install_identity(&manager.mesh, identity).map_err(unavailable)
 }
 
 /// Logs a warning for each member whose clock is far from this node's. The answer about its certificates includes its
 /// time.
-async fn compare_clocks(membership: &MembershipManager) {
-    for node in membership.roster.others(membership.own_id) {
-        if let Ok(report) = membership.ask_certificates(node).await {
-            check_clock(&membership.roster.now().name_of(node), report.unix_ms);
+async fn compare_clocks(manager: &MembershipManager) {
+    for node in manager.roster.others(manager.own_id) {
+        if let Ok(report) = manager.ask_certificates(node).await {
+            check_clock(&manager.roster.now().name_of(node), report.unix_ms);
         }
     }
 }
@@ -263,13 +263,13 @@ async fn compare_clocks(membership: &MembershipManager) {
 ///
 /// The address that was announced last is kept in a file. So an unchanged configuration does not undo a change that an
 /// operator has made in the log since.
-async fn announce_address(membership: &MembershipManager) -> Result<bool, MemberRefusal> {
-    let MembershipManager { own_id, config, mesh, roster, .. } = membership;
+async fn announce_address(manager: &MembershipManager) -> Result<bool, MemberRefusal> {
+    let MembershipManager { own_id, config, mesh, roster, .. } = manager;
     let configured = config.members.iter().find(|member| member.id == config.node.id);
-    let known = roster.now();
+    let members = roster.now();
     let Some(configured) = configured else { return Ok(false) };
-    let Some(listed) = known.members.get(own_id) else { return Ok(false) };
-    if known.index.is_none() {
+    let Some(listed) = members.members.get(own_id) else { return Ok(false) };
+    if members.index.is_none() {
         return Ok(false);
     }
     let path = config.data_dir.join(ANNOUNCED_FILE);
@@ -282,12 +282,13 @@ async fn announce_address(membership: &MembershipManager) -> Result<bool, Member
     if listed.address != configured.address {
         // Changing the address in the log needs a majority, and there may be none until the others find this node. So
         // they are told directly first.
-        let others = roster.others(*own_id).into_iter().filter(|id| membership.mesh.is_up(*id));
-        let calls = others.map(|id| HereCall::call(mesh, id, &configured.address, HERE_TIMEOUT));
+        let others = roster.others(*own_id).into_iter().filter(|id| manager.mesh.is_up(*id));
+        let calls = others
+            .map(|id| NewAddressCall::call(mesh, id, &configured.address, NEW_ADDRESS_TIMEOUT));
         futures::future::join_all(calls).await;
         let name = listed.name.clone();
         let address = configured.address.clone();
-        membership.ask(MemberRequest::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;
+        manager.ask(MemberRequest::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;
         tracing::info!(before = listed.address, now = configured.address, "this node has moved");
     }
     let written = off_worker(|| durable::write(&path, configured.address.as_bytes()));
@@ -296,12 +297,12 @@ async fn announce_address(membership: &MembershipManager) -> Result<bool, Member
 }
 
 /// Gives the cluster its CA's key, if the configuration has it and the cluster does not.
-async fn adopt_configured_ca(membership: &MembershipManager) {
-    let held = membership.raft.state().registry().authority().is_some();
-    if held || membership.certificates.configured_ca().is_none() {
+async fn adopt_configured_ca(manager: &MembershipManager) {
+    let held = manager.raft.state().registry().authority().is_some();
+    if held || manager.certificates.configured_ca().is_none() {
         return;
     }
-    if let Err(error) = membership.ensure_authority().await {
+    if let Err(error) = manager.ensure_authority().await {
         tracing::debug!(%error, "the cluster does not hold its CA's key yet");
     }
 }

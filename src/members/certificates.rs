@@ -171,6 +171,7 @@ impl Certificates {
 
     /// Presents an interim certificate for as long as the stored one is not valid by its dates. `own_cas` returns the
     /// CAs whose keys this node has. The caller repeats this periodically.
+    // RENAME bridge_expiry -> update_interim_certificate
     pub fn bridge_expiry(&self, mesh: &Mesh, own_cas: impl FnOnce() -> Vec<RootCertificate>) {
         let loaded = self.current();
         let now = SystemTime::now();
@@ -246,7 +247,7 @@ impl Certificates {
         };
         let tls = &self.settings;
         rewrite(&tls.ca, &before.ca_pem, &next.ca_pem, write_public);
-        // The key first: if only one of the two is written, the next start reports that they do not match.
+        // If only one of the next two is written, the next start reports that they do not match.
         rewrite(&tls.key, &before.identity.key_pem, &next.identity.key_pem, write_private);
         rewrite(&tls.cert, &before.identity.chain_pem, &next.identity.chain_pem, write_public);
         Ok(())

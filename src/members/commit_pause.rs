@@ -33,7 +33,7 @@ impl CommitPause {
 
     /// Waits for the end of a pause, unless the transaction is this node's own on the tree, and a fold is running. The
     /// lock is fair, so transactions keep their order.
-    pub async fn pass(&self, is_own_tree: bool) {
+    pub async fn wait_unless_exempt(&self, is_own_tree: bool) {
         let is_admitted = is_own_tree && self.folds.load(Ordering::SeqCst) > 0;
         if !is_admitted && self.lock.try_read().is_err() {
             drop(self.lock.read().await);

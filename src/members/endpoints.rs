@@ -31,24 +31,24 @@ calls! {
     /// the result to show to the operator.
     pub AdministerCall = 67: Json<(MemberRequest, u64)> => Json<Result<Told, MemberRefusal>>;
     /// Asks which CA has signed the node's certificate, and which CAs it trusts.
-    pub IdentityCall = 68: Postcard<()> => Json<CertificateReport>;
+    pub CertificatesCall = 68: Postcard<()> => Json<CertificateReport>;
     /// Tells a node that it was removed from the cluster.
-    pub LeaveCall = 69: Postcard<()> => Postcard<()>;
+    pub RemovedCall = 69: Postcard<()> => Postcard<()>;
     /// Asks the leader to sign a certificate request, because the caller's certificate expires soon. Both texts are PEM.
     pub RenewCall = 70: Raw<String> => Raw<String>;
     /// Forwards the request of a new node to the leader.
     pub JoinCall = 71: Json<JoinRequest> => Json<JoinAnswer>;
     /// Tells a node the new address at which the caller can be reached.
-    pub HereCall = 73: Raw<String> => Postcard<()>;
+    pub NewAddressCall = 73: Raw<String> => Postcard<()>;
     /// Asks the leader for each member whose promotion, demotion or removal is not done yet, what that waits for.
-    pub WaitingCall = 74: Postcard<()> => Postcard<BTreeMap<NodeId, String>>;
+    pub WaitReasonsCall = 74: Postcard<()> => Postcard<BTreeMap<NodeId, String>>;
     /// Asks a node to test whether it can use this witness, the third voter of a two-node cluster. The answer is the
     /// error, if there is one.
     pub WitnessCall = 75: Json<WitnessRegistration> => Json<Option<String>>;
     /// Asks a node for its list of the members, if it knows that list to be committed.
     pub MembersCall = 76: Postcard<()> => Json<Option<MemberList>>;
     /// Announces that the caller is about to hand the leadership over, and why.
-    pub HandOverCall = 80: Json<Handover> => Postcard<()>;
+    pub AnnounceHandoverCall = 80: Json<Handover> => Postcard<()>;
     /// Asks a node for the changes of the leader that it knows of.
     pub HistoryCall = 81: Postcard<()> => Json<LeaderReport>;
     /// Asks the leader to put this change into the log, and returns an index at which it is applied.
@@ -79,15 +79,15 @@ impl MembershipManager {
     pub const METHODS: [u8; 14] = [
         SwitchoverCall::NUMBER,
         AdministerCall::NUMBER,
-        IdentityCall::NUMBER,
-        LeaveCall::NUMBER,
+        CertificatesCall::NUMBER,
+        RemovedCall::NUMBER,
         RenewCall::NUMBER,
         JoinCall::NUMBER,
-        HereCall::NUMBER,
-        WaitingCall::NUMBER,
+        NewAddressCall::NUMBER,
+        WaitReasonsCall::NUMBER,
         WitnessCall::NUMBER,
         MembersCall::NUMBER,
-        HandOverCall::NUMBER,
+        AnnounceHandoverCall::NUMBER,
         HistoryCall::NUMBER,
         ProposeCall::NUMBER,
         EngineCall::NUMBER,
@@ -107,13 +107,13 @@ impl MembershipManager {
             }
             AdministerCall::NUMBER => {
                 let (request, ms) = AdministerCall::read_request(request)?;
-                let outcome = self.decide_within(request, Duration::from_millis(ms)).await;
+                let outcome = self.execute_within(request, Duration::from_millis(ms)).await;
                 AdministerCall::write_answer(&outcome)
             }
-            IdentityCall::NUMBER => IdentityCall::write_answer(&self.certificates.report()),
-            LeaveCall::NUMBER => {
+            CertificatesCall::NUMBER => CertificatesCall::write_answer(&self.certificates.report()),
+            RemovedCall::NUMBER => {
                 self.note_removal_by(from);
-                LeaveCall::write_answer(&())
+                RemovedCall::write_answer(&())
             }
             RenewCall::NUMBER => {
                 let chain = self.renew(from, &RenewCall::read_request(request)?);
@@ -123,23 +123,23 @@ impl MembershipManager {
                 let request = JoinCall::read_request(request)?;
                 JoinCall::write_answer(&self.admit(request).await)
             }
-            HereCall::NUMBER => {
-                let address = HereCall::read_request(request)?;
+            NewAddressCall::NUMBER => {
+                let address = NewAddressCall::read_request(request)?;
                 let name = self.roster.now().name_of(from);
                 check_member(&name, &address).map_err(HandlerError::failed)?;
                 // The mesh tries this address too, whenever the one in the log does not answer.
                 self.mesh.look_for(from, address);
-                HereCall::write_answer(&())
+                NewAddressCall::write_answer(&())
             }
-            WaitingCall::NUMBER => WaitingCall::write_answer(&self.wait_reasons.lock()),
+            WaitReasonsCall::NUMBER => WaitReasonsCall::write_answer(&self.wait_reasons.lock()),
             WitnessCall::NUMBER => {
                 let probed = witness::probe(&WitnessCall::read_request(request)?).await;
                 WitnessCall::write_answer(&probed.err().map(|why| why.to_string()))
             }
             MembersCall::NUMBER => MembersCall::write_answer(&self.committed_members()),
-            HandOverCall::NUMBER => {
-                self.leaders.handover_announced(from, HandOverCall::read_request(request)?);
-                HandOverCall::write_answer(&())
+            AnnounceHandoverCall::NUMBER => {
+                self.leaders.handover_announced(from, AnnounceHandoverCall::read_request(request)?);
+                AnnounceHandoverCall::write_answer(&())
             }
             HistoryCall::NUMBER => HistoryCall::write_answer(&self.leaders.report()),
             ProposeCall::NUMBER => {
@@ -165,19 +165,23 @@ mod tests {
             br#"[{"wish":"revoke_token","id":"a"},500]"#,
             br#"{"Ok":{"state":"revoked","id":"a"}}"#,
         );
-        IdentityCall::assert_wire(68, b"", br#"{"trusted":[],"signed_by":null,"unix_ms":5}"#);
-        LeaveCall::assert_wire(69, b"", b"");
+        CertificatesCall::assert_wire(68, b"", br#"{"trusted":[],"signed_by":null,"unix_ms":5}"#);
+        RemovedCall::assert_wire(69, b"", b"");
         RenewCall::assert_wire(70, b"request", b"chain");
         let join = concat!(
             r#"{"token_id":"t","secret":[0,0,0,0,0,0,0,0,0,0,0,0,0,0,0,1],"#,
             r#""name":"b","address":"b:1","request_pem":"p","unix_ms":5}"#
         );
         JoinCall::assert_wire(71, join.as_bytes(), br#"{"Later":"why"}"#);
-        HereCall::assert_wire(73, b"b:1", b"");
-        WaitingCall::assert_wire(74, b"", b"\x01\x02\x03why");
+        NewAddressCall::assert_wire(73, b"b:1", b"");
+        WaitReasonsCall::assert_wire(74, b"", b"\x01\x02\x03why");
         let members = r#"{"members":{"1":{"name":"a","address":"a:1"}},"voters":[1],"index":7,"removed":{"2":"b"}}"#;
         MembersCall::assert_wire(76, b"", members.as_bytes());
-        HandOverCall::assert_wire(80, br#"{"term":3,"cause":"switchover","asked":"me"}"#, b"");
+        AnnounceHandoverCall::assert_wire(
+            80,
+            br#"{"term":3,"cause":"switchover","asked":"me"}"#,
+            b"",
+        );
         EngineCall::assert_wire(135, b"", br#""litefs""#);
         HistoryCall::assert_wire(81, b"", br#"{"leading":3,"changes":[]}"#);
     }

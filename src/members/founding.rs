@@ -59,6 +59,7 @@ pub fn remembered(config: &Config) -> Option<MemberList> {
 }
 
 /// Writes the founding file with these members, unless it says the same already. A failure is only logged.
+// RENAME remember -> save_founding_file
 pub fn remember(config: &Config, known: &MemberList) {
     let path = founding_file_path(&config.mesh.tls.cert);
     let cluster = config.cluster.clone();
@@ -98,6 +99,7 @@ pub enum FirstStep {
     /// Continues with its log.
     Continue,
     /// Founds a new cluster, unless another node does.
+    // RENAME Found -> FoundCluster
     Found,
     /// Waits for the other members.
     Wait,

@@ -118,6 +118,7 @@ impl History {
     }
 
     /// Reads or changes the incidents other than the changes of the leader.
+    // RENAME update -> with_incidents
     pub fn update<T>(&self, change: impl FnOnce(&mut IncidentList) -> T) -> T {
         let mut list = self.incidents.lock();
         let before = list.clone();

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
-use super::endpoints::{HandOverCall, Handover, HistoryCall, LeaderReport};
+use super::endpoints::{AnnounceHandoverCall, Handover, HistoryCall, LeaderReport};
 use super::history::History;
 use super::roster::Roster;
 use litefs_py_base::NodeId;
@@ -47,10 +47,9 @@ pub struct LeaderTracker {
     election_timeout: Duration,
     /// Whether the node started with an empty log.
     started_with_empty_log: bool,
-    /// The term that the node knew when it started. The leader of that term may have been gone for a long time.
+    /// The term that the node knew when it started. See [`Self::confirmed_predecessor`].
     term_at_start: u64,
-    /// The last term in which a node has answered this process that it leads. That shows the leader of `term_at_start`
-    /// to be alive.
+    /// The last term in which a node has answered this process that it leads.
     confirmed_term: AtomicU64,
     raft: Arc<RaftNode>,
     mesh: Mesh,
@@ -116,6 +115,7 @@ impl LeaderTracker {
     }
 
     /// How many leaders this process has seen.
+    // RENAME changes -> leaders_seen
     pub fn changes(&self) -> u64 {
         self.leaders_seen.load(Ordering::Relaxed)
     }
@@ -125,7 +125,7 @@ impl LeaderTracker {
     }
 
     /// On the leader: hands the leadership over to the given node, or to the voter whose log is furthest, and returns
-    /// the new leader. It first tells the other voters the `cause` and who has `asked`. That is only for the history,
+    /// the new leader. It first tells the other voters the `cause` and `requested_by`. That is only for the history,
     /// so the handover goes on if the message does not arrive.
     ///
     /// # Errors
@@ -134,7 +134,7 @@ impl LeaderTracker {
         &self,
         to: Option<NodeId>,
         cause: Cause,
-        asked: Option<String>,
+        requested_by: Option<String>,
     ) -> Result<NodeId, RaftError> {
         let status = self.raft.status();
         let furthest = || {
@@ -145,16 +145,18 @@ impl LeaderTracker {
 
         // Announce the handover. Only the call to the next leader is awaited, because its report is the one that
         // counts.
-        let handover = Handover { term: status.term, cause, asked };
+        let handover = Handover { term: status.term, cause, asked: requested_by };
         self.handover_announced(self.own_id, handover.clone());
         for other in status.voters.into_iter().filter(|id| *id != self.own_id && *id != to) {
             let mesh = self.mesh.clone();
             let handover = handover.clone();
             self.tasks.spawn(async move {
-                HandOverCall::call(&mesh, other, &handover, CALL_TIMEOUT).await
+                AnnounceHandoverCall::call(&mesh, other, &handover, CALL_TIMEOUT).await
             });
         }
-        if let Err(error) = HandOverCall::call(&self.mesh, to, &handover, CALL_TIMEOUT).await {
+        if let Err(error) =
+            AnnounceHandoverCall::call(&self.mesh, to, &handover, CALL_TIMEOUT).await
+        {
             tracing::debug!(%error, "cannot tell the next leader why it leads");
         }
 
@@ -294,62 +296,93 @@ impl LeaderTracker {
 
     /// Works out why the leader changed and how long there was none, from what this node has observed.
     fn infer_change(&self, leader: NodeId, term: u64, observed: &Observed) -> LeaderChange {
-        // An announcement is used up here. It counts only if the previous leader has made it, in its term, and
-        // recently.
-        let handover = self.handover.lock().take().filter(|Announcement { from, handover, at }| {
-            observed.leader == Some((*from, handover.term)) && at.elapsed() < HANDOVER_VALID
-        });
-        // After a restart, Raft names the leader of its stored vote, who may be long gone. A leader counts as the
-        // predecessor only if it was elected since the start, or has told this process that it leads.
-        let is_confirmed = |term: u64| {
-            term > self.term_at_start || term == self.confirmed_term.load(Ordering::Relaxed)
-        };
-        let predecessor = observed.leader.filter(|(_, term)| is_confirmed(*term));
-        let disconnection = predecessor.and_then(|(id, _)| observed.disconnected.get(&id).copied());
-
-        // Find the cause. The first arm that matches wins.
-        let asked = handover.as_ref().and_then(|announced| announced.handover.asked.clone());
-        let cause = match (handover, predecessor, disconnection) {
-            (Some(announced), ..) => announced.handover.cause,
-            // This node was the leader and did not hand over, so it must have lost its majority.
-            (None, Some((previous, _)), _) if previous == self.own_id => Cause::NoQuorum,
-            (None, Some(_), Some(Disconnection { is_dead: true, .. })) => Cause::Died,
-            (None, Some(_), _) => Cause::Silent,
-            // From here on, this process has seen no earlier leader. It cannot say why another node leads.
-            (None, None, _) if leader != self.own_id => Cause::Unseen,
-            (None, None, _)
-                if self.started_with_empty_log && self.history.last_change().is_none() =>
-            {
-                Cause::First
-            }
-            // This node was elected after a restart, so the cluster had no working leader until then.
-            (None, None, _) => Cause::NoQuorum,
+        let handover = self.take_valid_handover(observed);
+        let predecessor = self.confirmed_predecessor(observed);
+        let disconnection = predecessor.and_then(|id| observed.disconnected.get(&id).copied());
+        let cause = match (&handover, predecessor) {
+            (Some(handover), _) => handover.cause,
+            (None, Some(previous)) => self.why_leader_was_lost(previous, disconnection),
+            (None, None) => self.cause_without_predecessor(leader),
         };
         let last_in_history = self.history.last_change().map(|last| last.leader);
-        let before = predecessor.map(|(id, _)| self.name(id)).or(last_in_history);
+        let previous_leader = predecessor.map(|id| self.name(id)).or(last_in_history);
 
-        // Estimate the time without a leader. It begins when the connection to the old leader broke, or else when Raft
-        // noticed. Raft notices a silent leader only after an election timeout, which is added.
-        let unnoticed = if cause == Cause::Silent { self.election_timeout } else { Duration::ZERO };
-        let without_leader = match (disconnection, observed.no_leader_since) {
-            (Some(disconnection), _) => Some(disconnection.since.elapsed()),
-            (None, Some(noticed_at)) => Some(noticed_at.elapsed() + unnoticed),
-            (None, None) if cause == Cause::Silent => Some(unnoticed),
-            (None, None) => None,
-        };
         // A process that has seen no leader does not know how long there had been none before its start.
         let is_measured = predecessor.is_some() && !matches!(cause, Cause::First | Cause::Unseen);
-        let without_leader = if is_measured { without_leader } else { None };
+        let without_leader = if is_measured {
+            self.time_without_leader(cause, disconnection, observed)
+        } else {
+            None
+        };
         LeaderChange {
             term,
             leader: self.name(leader),
             since_ms: signed_unix_ms(),
-            before,
+            before: previous_leader,
             cause,
-            asked,
+            asked: handover.and_then(|handover| handover.asked),
             without_leader_ms: without_leader
                 .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
             told_by: self.name(self.own_id),
+        }
+    }
+
+    /// Uses up the last announcement. It counts only if the previous leader has made it, in its term, and recently.
+    fn take_valid_handover(&self, observed: &Observed) -> Option<Handover> {
+        let Announcement { from, handover, at } = self.handover.lock().take()?;
+        let is_valid =
+            observed.leader == Some((from, handover.term)) && at.elapsed() < HANDOVER_VALID;
+        is_valid.then_some(handover)
+    }
+
+    /// The previous leader, if it was elected since this process started, or has told this process that it leads.
+    /// Otherwise it may be long gone, because after a restart Raft names the leader of its stored vote.
+    fn confirmed_predecessor(&self, observed: &Observed) -> Option<NodeId> {
+        let (leader, term) = observed.leader?;
+        let is_confirmed =
+            term > self.term_at_start || term == self.confirmed_term.load(Ordering::Relaxed);
+        is_confirmed.then_some(leader)
+    }
+
+    /// The cause of a change, if the `previous` leader has not handed over.
+    fn why_leader_was_lost(&self, previous: NodeId, disconnection: Option<Disconnection>) -> Cause {
+        if previous == self.own_id {
+            Cause::NoQuorum
+        } else if disconnection.is_some_and(|disconnection| disconnection.is_dead) {
+            Cause::Died
+        } else {
+            Cause::Silent
+        }
+    }
+
+    /// The cause of a change, if `leader` is the first one that this process has seen.
+    fn cause_without_predecessor(&self, leader: NodeId) -> Cause {
+        if leader != self.own_id {
+            Cause::Unseen
+        } else if self.started_with_empty_log && self.history.last_change().is_none() {
+            Cause::First
+        } else {
+            // This node was elected after a restart, so the cluster had no working leader until then.
+            Cause::NoQuorum
+        }
+    }
+
+    /// Estimates the time since the connection to the old leader broke, or else since Raft lost its leader.
+    fn time_without_leader(
+        &self,
+        cause: Cause,
+        disconnection: Option<Disconnection>,
+        observed: &Observed,
+    ) -> Option<Duration> {
+        if let Some(disconnection) = disconnection {
+            return Some(disconnection.since.elapsed());
+        }
+        let since_noticed = observed.no_leader_since.map(|at| at.elapsed());
+        if cause == Cause::Silent {
+            // Raft notices a silent leader only after an election timeout.
+            Some(since_noticed.unwrap_or_default() + self.election_timeout)
+        } else {
+            since_noticed
         }
     }
 
@@ -362,8 +395,8 @@ impl LeaderTracker {
             }
             // The leader may not have recorded this term yet, and is then asked again.
             let reported = self.fetch_history(leader).await;
-            if let Some(first_hand) = reported.into_iter().find(|change| change.term == term) {
-                change = first_hand;
+            if let Some(answer) = reported.into_iter().find(|change| change.term == term) {
+                change = answer;
                 break;
             }
             tokio::time::sleep(RETRY_DELAY).await;

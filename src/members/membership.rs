@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 use super::certificates::{CertificateReport, Certificates};
-use super::endpoints::IdentityCall;
+use super::endpoints::CertificatesCall;
 use super::engine::OtherEngine;
 use super::leaders::LeaderTracker;
 use super::peers::Peers;
@@ -38,30 +38,24 @@ use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 /// How long another node, or this node's own log, may take to answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The service for the ordinary files of the mount. It is "late" because it is set some time after the start, once the
-/// node serves files.
+/// A cell for the service of the mount's ordinary files. It is set some time after the start, once the node serves them.
+// RENAME LateFiles -> FilesCell
 pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
 
 /// Changes who belongs to the cluster. It carries out operators' requests, admits new nodes, renews certificates and
 /// hands the leadership over. Each node has one, which passes on to the leader what it cannot decide.
 ///
-/// # Life cycle
-/// 1. The node creates it when Raft has replayed its log. [`Self::bridge_expiry`] replaces an expired certificate, and
-///    [`crate::tell_mesh`] gives the mesh the members. Then [`Self::answer`] and [`Self::join`] serve other nodes.
-/// 2. [`crate::follow_members`] keeps the roster up to date with the log. [`crate::maintain_membership`] continues
-///    unfinished changes whenever this node leads.
-/// 3. A mount with files sets [`Self::files`] once it serves them.
-/// 4. It needs no stop, because its tasks end with the node's `Tasks`. [`Self::removal`] tells the node to stop when
-///    it is no longer a member.
+/// The node creates it when Raft has replayed its log. Its background tasks are in the `caretaker` module, and end with
+/// the node. [`Self::removal`] tells the node to stop when it is no longer a member.
 ///
 /// # Invariants
-/// - Only the leader changes the members, and it makes one change at a time, with `busy` held.
+/// - Only the leader changes the members, and it makes one change at a time, with `change_lock` held.
 /// - The registry in the log says who should be a member, and Raft's membership follows it. So a change that a failover
 ///   interrupts is continued by the next leader.
-/// - A change of the voters begins only if a quorum of the new voters is reachable. That quorum first needs every
-///   *block* of the large files, which are replicated outside the log, or the cluster could outlive those files.
+/// - A change of the voters begins only if a quorum of the new voters is reachable, and has every *block* of the large
+///   files. Blocks are replicated outside the log, so otherwise all nodes that have one could leave the cluster.
 /// - A leader hands over before it loses its own vote.
-/// - A member's number is never used again.
+/// - A member's id is never used again.
 pub struct MembershipManager {
     pub(super) own_id: NodeId,
     /// The configuration that this node was started with.
@@ -70,7 +64,7 @@ pub struct MembershipManager {
     pub(super) peers: Peers,
     pub(super) mesh: Mesh,
     pub(super) raft: Arc<RaftNode>,
-    /// Carries out handovers of the leadership, and records them in the history.
+    /// Knows who leads and why. It also carries out handovers of the leadership, and records them in the history.
     pub(super) leaders: Arc<LeaderTracker>,
     pub(super) roster: Arc<Roster>,
     pub certificates: Arc<Certificates>,
@@ -80,7 +74,7 @@ pub struct MembershipManager {
     pub(super) blocks: Arc<Blocks>,
     pub(super) files: LateFiles,
     /// The lock that the leader holds while it changes the members, so that it makes one change at a time.
-    pub(super) busy: Mutex<()>,
+    pub(super) change_lock: Mutex<()>,
     /// For each member whose change waits, the reason that the leader found last.
     pub(super) wait_reasons: parking_lot::Mutex<BTreeMap<NodeId, String>>,
     /// The reason why this node has to stop, once it is removed from the cluster. It is also set if the node's data
@@ -126,7 +120,7 @@ impl MembershipManager {
             databases,
             blocks,
             files: Arc::default(),
-            busy: Mutex::default(),
+            change_lock: Mutex::default(),
             wait_reasons: parking_lot::Mutex::default(),
             removed: watch::Sender::default(),
             other_engine: watch::Sender::default(),
@@ -185,8 +179,8 @@ impl MembershipManager {
         self.roster.now()
     }
 
-    /// The number for a new member. Numbers are never used again.
-    pub(super) fn next_number(&self, known: &MemberList) -> NodeId {
+    /// The id for a new member. Ids are never used again.
+    pub(super) fn next_node_id(&self, known: &MemberList) -> NodeId {
         let present: BTreeSet<NodeId> = known.members.keys().copied().collect();
         self.raft.state().registry().next_number(&present)
     }
@@ -220,7 +214,7 @@ impl MembershipManager {
         if node == self.own_id {
             return Ok(self.certificates.report());
         }
-        IdentityCall::call(&self.mesh, node, &(), ANSWER_TIMEOUT).await
+        CertificatesCall::call(&self.mesh, node, &(), ANSWER_TIMEOUT).await
     }
 
     /// On the leader: returns the cluster's CA from the replicated state. If the state has none yet, this reads the
@@ -251,14 +245,14 @@ impl MembershipManager {
     /// Hands the leadership over to the one of these voters whose log is furthest, because this node is being removed
     /// or demoted.
     pub(super) async fn hand_over(&self, voters: &BTreeSet<NodeId>) -> Result<NodeId, RaftError> {
-        let peers = self.raft.status().peers.into_iter();
-        let peers = peers
+        let followers = self.raft.status().peers.into_iter();
+        let candidates = followers
             .filter(|(id, _)| *id != self.own_id && voters.contains(id) && self.mesh.is_up(*id));
-        let (to, _) = peers
-            .max_by_key(|(_, peer)| peer.matched)
+        let (to, _) = candidates
+            .max_by_key(|(_, progress)| progress.matched)
             .ok_or_else(|| RaftError::Membership("no voter that could lead is reachable".into()))?;
-        let asked =
+        let requested_by =
             format!("a change of the members, on {}", self.roster.now().name_of(self.own_id));
-        self.leaders.hand_over(Some(to), Cause::Switchover, Some(asked)).await
+        self.leaders.hand_over(Some(to), Cause::Switchover, Some(requested_by)).await
     }
 }

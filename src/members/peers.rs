@@ -56,6 +56,7 @@ impl Peers {
     }
 
     /// All members, including this node.
+    // RENAME known -> member_list
     pub fn known(&self) -> Arc<MemberList> {
         self.roster.now()
     }
@@ -214,6 +215,7 @@ impl Peers {
 
     /// Checks that the cluster has the version that a feature needs, such as "litefs-py app rollback". Unless some
     /// member is known to run an older release, this waits a few seconds for the version to be raised.
+    // RENAME require -> require_version
     pub async fn require(
         &self,
         needed: ClusterVersion,

@@ -4,9 +4,10 @@
 //! [`MembershipManager::reconcile`] runs after each operator's request, and once a second. It makes one change after
 //! the other, of the first kind that is possible:
 //!
-//! 1. A step that is always safe, such as adding a learner or changing an address. [`steps::next`] computes it.
-//! 2. A change of the voters (`change_voters`). That waits until the new voters have caught up, a quorum of them is
-//!    reachable, and that quorum has all *blocks* of the large files, which are replicated outside the log.
+//! 1. A change that never has to wait, such as adding a learner or changing an address. [`steps::next`] computes it.
+//! 2. A change of the voters. There may be several *choices*, that is, sets of voters that could come next. A choice
+//!    has to wait until its new voters have caught up, a quorum of it is reachable, and that quorum has all *blocks*,
+//!    the content of the large files, which is replicated outside the log (see the `blocks` module).
 //! 3. Giving or taking the vote of the *witness*, the third voter without data in a cluster of two nodes.
 //!
 //! The leader notes for each member why its change has to wait, and the other nodes fetch those reasons for
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::endpoints::WaitingCall;
+use super::endpoints::WaitReasonsCall;
 use super::membership::{ANSWER_TIMEOUT, MembershipManager, unavailable};
 use super::steps::{self, Step, Voters};
 use litefs_py_base::NodeId;
@@ -31,6 +32,22 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// For each member whose change has to wait, the reason.
 type Reasons = BTreeMap<NodeId, String>;
+
+/// The result of trying one choice of voters.
+enum Attempt {
+    Changed,
+    /// The choice takes this node's vote away, so this node has handed the leadership over. The next leader goes on.
+    HandedOver,
+    /// The choice has to wait, for this reason.
+    Waits(String),
+}
+
+/// Whether a round of reconciling has changed the membership. After a change, the next one may be possible.
+#[derive(PartialEq, Eq)]
+enum Round {
+    Changed,
+    Unchanged,
+}
 
 /// Runs a change of Raft's membership, and fails after [`STEP_TIMEOUT`].
 async fn with_step_timeout(
@@ -52,47 +69,62 @@ impl MembershipManager {
     /// that `GET /members` shows the result.
     pub(super) async fn reconcile_and_wait(&self) -> Result<(), MemberRefusal> {
         self.reconcile().await?;
-        let _updated_list = self.current_members().await;
+        self.wait_for_member_list().await;
         Ok(())
     }
 
+    async fn wait_for_member_list(&self) {
+        drop(self.current_members().await);
+    }
+
     /// Brings Raft's membership to what the registry says, as far as that is possible at the moment. The caller holds
-    /// `busy`, the lock that allows one change at a time.
+    /// `change_lock`, which allows one change at a time.
     pub(super) async fn reconcile(&self) -> Result<(), MemberRefusal> {
         while self.leads() {
             let present = self.raft.membership().borrow().clone();
             let mut reasons = Reasons::new();
-            let step = steps::next(self.raft.state().registry().nodes(), &present);
-            // `changed` says whether something was changed, after which the next change may be possible.
-            let changed = match step {
-                Some(step) => self.take_step(step).await.map(|()| true),
-                None => match self.change_voters(&present, &mut reasons).await {
-                    Ok(false) => Ok(self.adjust_witness().await),
-                    changed => changed,
-                },
-            };
-            match &changed {
-                Ok(true) => continue,
-                Ok(false) => {}
+            let result = match self.make_next_change(&present, &mut reasons).await {
+                Ok(Round::Changed) => continue,
+                Ok(Round::Unchanged) => Ok(()),
                 Err(error) => {
                     // The error is the reason for every member that has a waiting change.
                     reasons.extend(present.members.keys().map(|id| (*id, error.to_string())));
+                    Err(error)
                 }
-            }
+            };
             *self.wait_reasons.lock() = reasons;
-            return changed.map(drop);
+            return result;
         }
         Ok(())
     }
 
-    /// Carries out one step in Raft.
+    /// Makes one change, of the first of the three kinds that is possible.
+    async fn make_next_change(
+        &self,
+        present: &raft::Membership,
+        reasons: &mut Reasons,
+    ) -> Result<Round, MemberRefusal> {
+        let step = steps::next(self.raft.state().registry().nodes(), present);
+        if let Some(step) = step {
+            self.take_step(step).await?;
+            return Ok(Round::Changed);
+        }
+        if self.change_voters(present, reasons).await? == Round::Changed {
+            return Ok(Round::Changed);
+        }
+        Ok(if self.adjust_witness().await { Round::Changed } else { Round::Unchanged })
+    }
+
+    /// Carries out one change of any kind but the witness's in Raft.
     async fn take_step(&self, step: Step) -> Result<(), MemberRefusal> {
         tracing::info!(?step, "changing the members");
         match step {
             Step::AddLearner(id, member) => {
                 with_step_timeout(self.raft.add_learner(id, member)).await
             }
-            Step::Move(id, member) => with_step_timeout(self.raft.set_member(id, member)).await,
+            Step::SetAddress(id, member) => {
+                with_step_timeout(self.raft.set_member(id, member)).await
+            }
             Step::Voters { voters, keep } => {
                 let former = if keep { FormerVoters::Learners } else { FormerVoters::Removed };
                 with_step_timeout(self.raft.set_voters(voters, former)).await
@@ -104,64 +136,71 @@ impl MembershipManager {
         }
     }
 
-    /// Makes the first change of the voters that is safe at the moment, and returns whether there was one. If that
-    /// change takes this node's vote away, it hands the leadership over instead, and the next leader makes the change.
+    /// Tries the choices of voters, the best first, until one need not wait. Members that have to wait get a reason.
     async fn change_voters(
         &self,
         present: &raft::Membership,
         reasons: &mut Reasons,
-    ) -> Result<bool, MemberRefusal> {
-        let mut choices = self.choices_with_quorum(present, reasons).await;
+    ) -> Result<Round, MemberRefusal> {
+        let ready_members = self.members_ready_to_change(present, reasons).await;
+        let mut choices = self.choices_with_quorum(&present.voters, ready_members, reasons);
         while !choices.is_empty() {
-            // Take the best remaining choice in which a quorum has all blocks. If there is none, all changes wait.
-            let voters = match self.first_with_blocks(&choices).await {
+            let voters = match self.first_choice_with_blocks(&choices).await {
                 Ok(index) => choices.remove(index),
-                Err(shortage) => {
+                Err(obstacle) => {
                     for voters in &choices {
-                        let why = self.explain_shortage(&shortage, voters);
+                        let why = self.explain_obstacle(&obstacle, voters);
                         note_reason(reasons, &present.voters, voters, &why);
                     }
                     break;
                 }
             };
-            // Carry that choice out and return, or find the reason why it has to wait, and try the next one.
-            let why = if !voters.contains(&self.own_id) {
-                let staying_voters = &voters & &present.voters;
-                match self.hand_over(&staying_voters).await {
-                    Ok(_) => return Ok(false),
-                    Err(error) => format!("another node has to lead first: {error}"),
-                }
-            } else if let Err(shortage) = self.prepare_voters(&voters).await {
-                // `prepare_voters` tells writers to send new blocks to these voters too, and checks the blocks again.
-                self.explain_shortage(&shortage, &voters)
-            } else {
-                // Raft keeps either all former voters as learners, or none. They are kept unless all of them are being
-                // removed. If a removed one is kept, a later step removes it as a learner.
-                let mut keep = voters.is_superset(&present.voters);
-                for id in &present.voters - &voters {
-                    self.make_removal_final(id).await?;
-                    keep |= self.raft.state().registry().intended_role(id)
-                        != Some(IntendedRole::Removed);
-                }
-                return self.take_step(Step::Voters { voters, keep }).await.map(|()| true);
-            };
-            note_reason(reasons, &present.voters, &voters, &why);
+            match self.try_choice(&present.voters, &voters).await? {
+                Attempt::Changed => return Ok(Round::Changed),
+                Attempt::HandedOver => return Ok(Round::Unchanged),
+                Attempt::Waits(why) => note_reason(reasons, &present.voters, &voters, &why),
+            }
         }
         // No change is made now, so writers need not send blocks to any other set of voters.
         self.withdraw_announced_voters(&present.voters).await;
-        Ok(false)
+        Ok(Round::Unchanged)
     }
 
-    /// Returns the sets of voters that could come next, the best first. In each, a majority is reachable, and the new
-    /// voters have caught up and run the cluster's replication engine. The members whose change is in none of them get
-    /// a reason.
-    async fn choices_with_quorum(
+    /// Tries to replace the `present` voters by the `next` ones.
+    async fn try_choice(&self, present: &Voters, next: &Voters) -> Result<Attempt, MemberRefusal> {
+        if !next.contains(&self.own_id) {
+            let staying_voters = next & present;
+            return Ok(match self.hand_over(&staying_voters).await {
+                Ok(_) => Attempt::HandedOver,
+                Err(error) => Attempt::Waits(format!("another node has to lead first: {error}")),
+            });
+        }
+        // This tells writers to send new blocks to the next voters too, and checks the earlier blocks again.
+        if let Err(obstacle) = self.announce_voters(next).await {
+            return Ok(Attempt::Waits(self.explain_obstacle(&obstacle, next)));
+        }
+
+        let former_voters = present - next;
+        for id in &former_voters {
+            self.make_removal_final(*id).await?;
+        }
+        // Raft keeps either all former voters as learners, or none. If a removed one is kept, a later step removes it.
+        let is_removed = |id: &NodeId| {
+            self.raft.state().registry().intended_role(*id) == Some(IntendedRole::Removed)
+        };
+        let keep = former_voters.is_empty() || !former_voters.iter().all(is_removed);
+        self.take_step(Step::Voters { voters: next.clone(), keep }).await?;
+        Ok(Attempt::Changed)
+    }
+
+    /// Returns the members that are to lose their vote, and those that are to gain it and are ready for that. Those
+    /// that are not ready get a reason.
+    async fn members_ready_to_change(
         &self,
         present: &raft::Membership,
         reasons: &mut Reasons,
-    ) -> Vec<Voters> {
+    ) -> Vec<NodeId> {
         let progress = self.raft.status();
-        // These members are to gain or lose their vote. Those that are to gain it have to be ready.
         let mut changing = steps::changing(self.raft.state().registry().nodes(), present);
         for id in changing.iter().filter(|id| !present.voters.contains(id)) {
             if !self.mesh.is_up(*id) {
@@ -169,18 +208,27 @@ impl MembershipManager {
             } else if !progress.has_caught_up(*id) {
                 reasons.insert(*id, "it has not caught up with the log yet".into());
             } else if let Some(why) = self.engine_obstacle(*id).await {
+                // The node does not replicate its databases in the way that the cluster has chosen.
                 reasons.insert(*id, why);
             }
         }
         changing.retain(|id| !reasons.contains_key(id));
+        changing
+    }
 
-        // Each choice differs from the present voters by one, two or all of these members.
-        let mut choices = steps::choices(&present.voters, &changing);
+    /// Returns the choices that change some of the `ready_members` and have a reachable majority, the best first. A
+    /// member that none of them changes gets a reason.
+    fn choices_with_quorum(
+        &self,
+        present: &Voters,
+        ready_members: Vec<NodeId>,
+        reasons: &mut Reasons,
+    ) -> Vec<Voters> {
+        let mut choices = steps::choices(present, &ready_members);
         choices.retain(|voters| self.mesh.reaches_majority(voters));
-        // The symmetric difference gives the members that a choice changes.
         let changed_by_a_choice: BTreeSet<_> =
-            choices.iter().flat_map(|next| next ^ &present.voters).collect();
-        for id in changing.into_iter().filter(|id| !changed_by_a_choice.contains(id)) {
+            choices.iter().flat_map(|next| next.symmetric_difference(present)).copied().collect();
+        for id in ready_members.into_iter().filter(|id| !changed_by_a_choice.contains(id)) {
             reasons.insert(id, "the cluster would be left without a reachable quorum".into());
         }
         choices
@@ -211,13 +259,13 @@ impl MembershipManager {
 
     /// On a follower: asks the leader why changes wait, if any do.
     pub(super) async fn ask_wait_reasons(&self) {
-        let ask_leader = async {
-            // The `?` skips the call if no member has a waiting change.
-            self.roster.now().members.keys().find_map(|id| self.waiting_change(*id))?;
-            let leader = self.leader().ok()?;
-            WaitingCall::call(&self.mesh, leader, &(), ANSWER_TIMEOUT).await.ok()
+        let has_waiting_change =
+            self.roster.now().members.keys().any(|id| self.waiting_change(*id).is_some());
+        let reasons: Option<Reasons> = if has_waiting_change && let Ok(leader) = self.leader() {
+            WaitReasonsCall::call(&self.mesh, leader, &(), ANSWER_TIMEOUT).await.ok()
+        } else {
+            None
         };
-        let reasons: Option<Reasons> = ask_leader.await;
         *self.wait_reasons.lock() = reasons.unwrap_or_default();
     }
 }

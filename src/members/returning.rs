@@ -31,6 +31,7 @@ pub(super) struct StrangerRefusal {
 impl MembershipManager {
     /// While this node's certificate is expired, presents an interim one that it signs itself, until the leader has
     /// renewed it. Without one, it could not even ask for the renewal.
+    // RENAME bridge_expiry -> update_interim_certificate
     pub fn bridge_expiry(&self) {
         self.certificates.bridge_expiry(&self.mesh, || self.own_cas());
     }

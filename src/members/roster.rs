@@ -5,9 +5,10 @@
 //! whatever its configuration still says. Names and addresses in the log count; the configuration's addresses are
 //! only for the first contact.
 //!
-//! While a node replays its log, or fetches it for the first time, it passes lists that are long out of date. If
-//! it followed them, it would refuse the present leader's connections and never catch up. So until it has applied
-//! everything that a leader has committed, it ignores lists older than its own, and removes no member.
+//! While a node replays its log, or fetches it for the first time, it meets lists that are long out of date. If it
+//! followed them, it would refuse the present leader's connections and never catch up. So until it has applied
+//! everything that a leader has committed, it ignores lists that are older than its own. If its own is still that of
+//! the configuration, it cannot tell which is older, and uses the union of both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -70,6 +71,21 @@ impl MemberList {
         self.members.iter().map(peer).collect()
     }
 
+    /// Adds the members and voters of `configured`. For an id that is in both lists, this list's entry wins.
+    fn unite_with(&mut self, configured: &Self) {
+        // A node that was removed and joined again has had two ids, but names must be unique. So a member of this list is
+        // left out if the other has its name under another id.
+        self.members.retain(|id, member| {
+            configured.members.contains_key(id) || configured.by_name(&member.name).is_none()
+        });
+        self.voters.retain(|id| self.members.contains_key(id));
+        for (id, member) in &configured.members {
+            self.members.entry(*id).or_insert_with(|| member.clone());
+        }
+        self.voters.extend(&configured.voters);
+        self.index = None;
+    }
+
     /// Converts the list into Raft's initial members.
     pub fn as_members(&self) -> Members {
         let member = |named: &RosterEntry| Member {
@@ -85,8 +101,7 @@ pub struct Roster {
     path: PathBuf,
     /// The members that the configuration lists.
     configured: BTreeMap<NodeId, RosterEntry>,
-    /// The present list.
-    known: watch::Sender<Arc<MemberList>>,
+    list: watch::Sender<Arc<MemberList>>,
 }
 
 impl Roster {
@@ -102,13 +117,13 @@ impl Roster {
                 (NodeId(member.id), RosterEntry { name, address })
             })
             .collect();
-        let first = read_known(&path).or(remembered).unwrap_or_else(|| MemberList {
+        let list = read_file(&path).or(remembered).unwrap_or_else(|| MemberList {
             voters: configured.keys().copied().collect(),
             members: configured.clone(),
             index: None,
             removed: BTreeMap::new(),
         });
-        Self { path, configured, known: watch::Sender::new(Arc::new(first)) }
+        Self { path, configured, list: watch::Sender::new(Arc::new(list)) }
     }
 
     /// The addresses in the configuration.
@@ -117,23 +132,24 @@ impl Roster {
     }
 
     /// The present list.
+    // RENAME now -> current
     pub fn now(&self) -> Arc<MemberList> {
-        Arc::clone(&self.known.borrow())
+        Arc::clone(&self.list.borrow())
     }
 
     /// Receives each new list.
     pub fn changes(&self) -> watch::Receiver<Arc<MemberList>> {
-        self.known.subscribe()
+        self.list.subscribe()
     }
 
     /// All members except the given one.
     pub fn others(&self, own_id: NodeId) -> Vec<NodeId> {
-        self.known.borrow().members.keys().copied().filter(|id| *id != own_id).collect()
+        self.list.borrow().members.keys().copied().filter(|id| *id != own_id).collect()
     }
 
     /// All voters except the given one.
     pub fn other_voters(&self, own_id: NodeId) -> Vec<NodeId> {
-        self.known.borrow().voters.iter().copied().filter(|id| *id != own_id).collect()
+        self.list.borrow().voters.iter().copied().filter(|id| *id != own_id).collect()
     }
 
     /// Updates the roster from Raft's `membership` and the log's `removed` members, and returns whether anything
@@ -160,22 +176,8 @@ impl Roster {
             removed,
         };
         match old.index {
-            // The node is passing an entry that is older than the list it has.
             Some(old_index) if index < old_index && !is_caught_up => return false,
-            // The node knows only its configuration, and the log's list may be old. So it uses the union of both.
-            None if !is_caught_up => {
-                // A node that was removed and joined again has had two ids, but names must be unique. So a member of
-                // the log's list is left out if the roster has its name under another id.
-                new.members.retain(|id, member| {
-                    old.members.contains_key(id) || old.by_name(&member.name).is_none()
-                });
-                new.voters.retain(|id| new.members.contains_key(id));
-                // For an id that is in both lists, the log's entry comes later in the chain, and wins.
-                let old_members = old.members.iter().map(|(id, member)| (*id, member.clone()));
-                new.members = old_members.chain(new.members).collect();
-                new.voters = old.voters.union(&new.voters).copied().collect();
-                new.index = None;
-            }
+            None if !is_caught_up => new.unite_with(&old),
             _ => {}
         }
         if *old == new {
@@ -187,36 +189,36 @@ impl Roster {
 
     /// Adopts the committed list of another member if it is newer, and returns whether it was. This node would
     /// otherwise refuse the members that have joined during its absence.
-    pub fn adopt(&self, mut known: MemberList) -> bool {
-        let before = self.now();
-        if known.index <= before.index {
+    pub fn adopt(&self, mut new: MemberList) -> bool {
+        let old = self.now();
+        if new.index <= old.index {
             return false;
         }
-        known.removed.extend(before.removed.clone());
-        self.replace(known);
+        new.removed.extend(old.removed.clone());
+        self.replace(new);
         true
     }
 
     /// Publishes a new list, and stores it if it is from the log.
-    fn replace(&self, known: MemberList) {
-        if known.index.is_some()
-            && let Err(error) = self.write_file(&known)
+    fn replace(&self, list: MemberList) {
+        if list.index.is_some()
+            && let Err(error) = self.write_file(&list)
         {
             tracing::warn!(path = %self.path.display(), %error, "cannot write the list of members");
         }
-        self.known.send_replace(Arc::new(known));
+        self.list.send_replace(Arc::new(list));
     }
 
-    fn write_file(&self, known: &MemberList) -> std::io::Result<()> {
-        off_worker(|| durable::write(&self.path, &serde_json::to_vec_pretty(known)?))
+    fn write_file(&self, list: &MemberList) -> std::io::Result<()> {
+        off_worker(|| durable::write(&self.path, &serde_json::to_vec_pretty(list)?))
     }
 }
 
 /// The list that is stored at `path`, unless it is missing or damaged.
-fn read_known(path: &Path) -> Option<MemberList> {
+fn read_file(path: &Path) -> Option<MemberList> {
     let bytes = std::fs::read(path).ok()?;
     match serde_json::from_slice(&bytes) {
-        Ok(known) => Some(known),
+        Ok(list) => Some(list),
         Err(error) => {
             tracing::warn!(
                 path = %path.display(), %error,
@@ -269,11 +271,11 @@ mod tests {
         assert!(roster.follow(&membership(7, &[2, 3]), BTreeMap::new(), CURRENT));
         assert!(!roster.follow(&membership(7, &[2, 3]), BTreeMap::new(), CURRENT));
         for roster in [roster, Roster::open(&config(), path.clone(), None)] {
-            let known = roster.now();
-            assert_eq!(known.members[&NodeId(2)].address, "log2:1");
+            let list = roster.now();
+            assert_eq!(list.members[&NodeId(2)].address, "log2:1");
             assert_eq!(roster.first_contacts()[&NodeId(2)], "h2:1");
-            assert_eq!(known.members[&NodeId(3)].address, "log3:1");
-            assert_eq!((known.by_name("N3"), known.by_name("n1")), (Some(NodeId(3)), None));
+            assert_eq!(list.members[&NodeId(3)].address, "log3:1");
+            assert_eq!((list.by_name("N3"), list.by_name("n1")), (Some(NodeId(3)), None));
         }
         std::fs::write(&path, "{").unwrap();
         assert_eq!(Roster::open(&config(), path, None).others(NodeId(1)), [NodeId(2)]);

@@ -51,8 +51,8 @@ impl RotationDelay {
 impl MembershipManager {
     /// Creates the new CA, and begins the first step.
     pub(super) async fn start_rotation(&self) -> Result<Told, MemberRefusal> {
-        // `busy` makes the leader do one change of the members or of the CA at a time.
-        let _one_change = self.busy.lock().await;
+        // `change_lock` makes the leader do one change of the members or of the CA at a time.
+        let _one_change = self.change_lock.lock().await;
         let mut authority = self.ensure_authority().await?;
         if authority.rotation.is_some() {
             let why =

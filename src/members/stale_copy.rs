@@ -7,9 +7,9 @@
 //!   [`MembershipManager::check_for_duplicate`] detects.
 //! - **The copy is old.** Say that n1 was backed up while it was the only voter, and n2 and n3 have joined since. The
 //!   restored n1 would form a quorum alone. But n2 and n3 keep connecting to it. To n1 they are *strangers*: they have
-//!   certificates of its cluster, but are not on its list of members. Each names the log entry by which it is a member.
-//!   So a node that would decide alone first waits briefly for strangers (`begin`), and a leader stops when a stranger
-//!   names an entry that it lacks ([`MembershipManager::watch_for_newer_logs`]).
+//!   certificates of its cluster, but are not on its list of members. Each names a log entry that lists both itself
+//!   and n1 as members. So a node that would decide alone first waits briefly for strangers (`allow_raft_unless_stale`),
+//!   and a leader stops when a stranger names an entry that it lacks ([`MembershipManager::watch_for_newer_logs`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +53,8 @@ fn has_stale_log(
     since_heard: Duration,
     since_acknowledged: Duration,
 ) -> bool {
-    leads && lacks_entry && since_acknowledged <= since_heard
+    let was_acknowledged_after_hearing = since_acknowledged <= since_heard;
+    leads && lacks_entry && was_acknowledged_after_hearing
 }
 
 impl MembershipManager {
@@ -90,18 +91,20 @@ impl MembershipManager {
     ///
     /// `is_resuming` says that only the daemon was restarted, while applications kept their databases open. The data
     /// directory cannot be an old copy then, and the check is skipped.
+    // RENAME begin_or_fail -> allow_raft_or_fail
     pub async fn begin_or_fail(
         self: Arc<Self>,
         is_resuming: bool,
         failure: Sender<Option<String>>,
     ) {
-        if let Err(error) = self.begin(is_resuming).await {
+        if let Err(error) = self.allow_raft_unless_stale(is_resuming).await {
             failure.send_replace(Some(error.to_string()));
         }
     }
 
-    /// Lets Raft begin, unless this node would be a quorum alone and a stranger shows that its log is old.
-    async fn begin(&self, is_resuming: bool) -> Result<(), RaftError> {
+    /// Lets Raft begin, unless this node would be a quorum alone and a stranger shows that its log is old. The node is
+    /// then told to stop, which is no error of Raft.
+    async fn allow_raft_unless_stale(&self, is_resuming: bool) -> Result<(), RaftError> {
         if !is_resuming && self.raft.is_alone().await? {
             tokio::time::sleep(STRANGERS_TIMEOUT).await;
             let stranger = self.mesh.strangers().borrow().clone();
@@ -137,7 +140,7 @@ impl MembershipManager {
 
     /// Whether this node's log lacks the entry that made the stranger a member. That is so if its own last list of
     /// members is older than that entry, and it has never heard of the stranger's id, neither in Raft's membership nor
-    /// in the registry of present and former members. So a node that was just removed does not count.
+    /// in the registry of present and former members. The registry rules out a stranger that was just removed.
     fn lacks_entry_of(&self, stranger: &Stranger) -> bool {
         let membership = self.raft.membership().borrow().clone();
         membership.index.is_none_or(|index| stranger.index > index)
@@ -145,7 +148,7 @@ impl MembershipManager {
             && !self.raft.state().registry().nodes().contains_key(&stranger.node)
     }
 
-    /// Tells the node to stop, in the same way as after its removal.
+    /// Tells the node to stop, in the same way as after its removal: it has to join again with empty data.
     fn stop_as_stale(&self, stranger: &Stranger) {
         let me = self.roster.now().name_of(self.own_id);
         self.removed.send_replace(Some(format!(

@@ -28,7 +28,7 @@ pub enum Step {
     },
     RemoveLearner(NodeId),
     /// The member has another address.
-    Move(NodeId, Member),
+    SetAddress(NodeId, Member),
 }
 
 /// Returns the next of the steps that never have to wait, or `None` if only changes of the voters are left.
@@ -53,7 +53,7 @@ pub fn next(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Ste
         let node = wanted.get(id).filter(|node| node.stays());
         if let Some(node) = node.filter(|node| node.address != member.address) {
             let member = Member { address: node.address.clone(), ..member.clone() };
-            return Some(Step::Move(*id, member));
+            return Some(Step::SetAddress(*id, member));
         }
     }
     None
@@ -125,7 +125,7 @@ mod tests {
     /// Changes the membership as Raft would.
     fn take(step: &Step, membership: &mut Membership) {
         match step {
-            Step::AddLearner(id, member) | Step::Move(id, member) => {
+            Step::AddLearner(id, member) | Step::SetAddress(id, member) => {
                 membership.members.insert(*id, member.clone());
             }
             Step::Voters { voters, keep } => {
@@ -173,7 +173,7 @@ mod tests {
         let wanted = BTreeMap::from([(NodeId(2), node(IntendedRole::Voter))]);
         let mut members = present(&[1, 2], &[]);
         let step = best(&wanted, &members).unwrap();
-        assert!(matches!(&step, Step::Move(NodeId(2), member) if member.address == "h:1"));
+        assert!(matches!(&step, Step::SetAddress(NodeId(2), member) if member.address == "h:1"));
         take(&step, &mut members);
         assert_eq!(best(&wanted, &members), None);
     }

@@ -4,8 +4,9 @@
 //! the other borrows the witness's Raft vote, and can then commit alone. The witness keeps a *record* on its disk of
 //! which node has borrowed the vote, and of the cluster that it serves.
 //!
-//! This file only checks the witness and writes its [`WitnessRegistration`], which has its address and access token,
-//! into the replicated state. The `raft` crate then gives it a vote while exactly two nodes vote.
+//! Adding a witness checks it, and writes its [`WitnessRegistration`], which has its address and access token, into the
+//! replicated state. Removing it deletes the registration, and empties the record. In both cases the `raft` crate then
+//! gives or takes the vote, in steps that `adjust_witness` drives. The witness votes only while exactly two nodes do.
 
 use std::time::Duration;
 
@@ -38,15 +39,21 @@ pub async fn probe(witness: &WitnessRegistration) -> Result<(), WitnessError> {
     Client::new(&witness.address, &witness.token).ask(question).await?.check_usable(witness.id)
 }
 
+/// What adding a witness means for the cluster's present one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Addition {
+    /// The cluster has no witness.
+    First,
+    /// The token is that of the present witness, which may have a new address. It keeps its registration `id`.
+    Move { id: u64 },
+    /// The token is another one. The new witness replaces the present one, which has failed and cannot be removed.
+    Replacement,
+}
+
 impl MembershipManager {
-    /// Registers a witness, once all members have reached it. There are three cases:
+    /// Registers a witness, once the members have reached it.
     ///
-    /// - The cluster has no witness, and gets this one.
-    /// - The token is that of the present witness, which has *moved* to a new address.
-    /// - The token is another one. This witness then *replaces* the present one, which has failed and cannot be
-    ///   removed.
-    ///
-    /// The caller holds `busy`, the lock that allows one change of the members at a time.
+    /// The caller holds `change_lock`, the lock that allows one change of the members at a time.
     pub(super) async fn add_witness(
         &self,
         address: String,
@@ -63,24 +70,24 @@ impl MembershipManager {
         check_address(&address)?;
         let token = token.parse::<Token>().map_err(|why| refused(&why))?.to_string();
 
-        // Find out which of the three cases this is.
         let present = self.raft.state().witness().cloned();
-        let replaced = present.as_ref().filter(|present| present.token != token);
-        if let Some(replaced) = replaced {
-            self.check_replaceable(replaced).await?;
-        }
-        // The witness recognises its cluster by this random id. A witness that has only moved keeps it.
-        let id = match &present {
-            Some(moved) if replaced.is_none() => moved.id,
-            _ => rand::random(),
+        let addition = match &present {
+            None => Addition::First,
+            Some(present) if present.token == token => Addition::Move { id: present.id },
+            Some(present) => {
+                self.check_replaceable(present).await?;
+                Addition::Replacement
+            }
         };
+        // The witness recognises its cluster by this random id.
+        let id = if let Addition::Move { id } = addition { id } else { rand::random() };
         let witness = WitnessRegistration { id, address: address.clone(), token };
 
         // Check that this node and the other members can use the witness.
         probe(&witness).await.map_err(|why| refused(&why))?;
         let mut others = self.roster.others(self.own_id);
         // The first witness needs all members. A move or a replacement must also work while a node is down.
-        others.retain(|node| present.is_none() || self.mesh.is_up(*node));
+        others.retain(|node| addition == Addition::First || self.mesh.is_up(*node));
         let probes = join_all(others.into_iter().map(|node| self.probe_from(node, &witness)));
         probes.await.into_iter().collect::<Result<(), _>>()?;
 
@@ -92,12 +99,12 @@ impl MembershipManager {
         self.reconcile_and_wait().await?;
         // A replacement starts with an empty record. It is usable only once the node that has borrowed the old
         // witness's vote has written that fact into the new record.
-        let is_recorded = replaced.is_none() || self.wait_until_usable().await;
+        let lacks_record = addition == Addition::Replacement && !self.wait_until_usable().await;
 
         // Tell the operator what is still missing, if anything.
         let membership = self.raft.membership().borrow().clone();
         let note = match membership.voters.len() {
-            2 if !is_recorded => {
+            2 if lacks_record => {
                 Some("it has no record of its vote yet, and litefs-py status says why".to_owned())
             }
             2 if membership.witness.is_some() => None,
@@ -154,7 +161,7 @@ impl MembershipManager {
         }
     }
 
-    /// Unregisters the witness and empties its record, unless the quorum depends on it. The caller holds `busy`.
+    /// Unregisters the witness and empties its record, unless the quorum depends on it. The caller holds `change_lock`.
     pub(super) async fn remove_witness(&self) -> Result<Told, MemberRefusal> {
         let Some(WitnessRegistration { id, address, token }) = self.raft.state().witness().cloned()
         else {
@@ -169,9 +176,8 @@ impl MembershipManager {
         self.change_registry(Change::Witness(None)).await?;
         self.reconcile_and_wait().await?;
         // `release` empties the record, so that another cluster can use the witness. That must not happen while the
-        // witness still votes, because it would stop a node that has borrowed the vote. `pair` is empty once it has no
-        // vote.
-        let has_vote = !self.raft.membership().borrow().pair.is_empty();
+        // witness still votes, because it would stop a node that has borrowed the vote.
+        let has_vote = self.raft.membership().borrow().witness_votes();
         let is_released = !has_vote && Client::new(&address, &token).release(id).await.is_ok();
         let note = (!is_released).then(|| {
             "it was not told, so empty its data directory before you add it to a cluster again"

@@ -21,10 +21,12 @@ pub enum Rejection {
     #[error("it is not the expected node; check the addresses and ids")]
     WrongNode,
     #[error("this node's release is too old for it; upgrade this machine")]
+    // RENAME Version -> ReleaseTooOld
     Version,
     #[error(
         "another process answers it at this node's address, so this machine may be a clone; switch the clone off"
     )]
+    // RENAME Clone -> ClonedMachine
     Clone,
 }
 

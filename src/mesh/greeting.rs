@@ -71,6 +71,7 @@ pub struct Process {
     /// same id and certificate.
     pub number: u64,
     /// The newest cluster version that its release knows.
+    // RENAME newest -> newest_cluster_version
     pub newest: ClusterVersion,
 }
 
@@ -101,6 +102,7 @@ pub struct Hello {
     pub to: NodeId,
     /// The index of the log entry that has the sender's list of members ([`LogMembers::index`]). On the wire it is one
     /// higher, and 0 stands for `None`.
+    // RENAME listed -> members_index
     pub listed: Option<u64>,
     pub process: Process,
 }
@@ -164,6 +166,7 @@ impl Answer {
 }
 
 /// Extracts the member's name from the DNS name in a certificate. Returns an empty string if that is not of this cluster.
+// RENAME label -> member_name
 pub fn label(dns_name: &str, cluster: &str) -> String {
     names::node_of(dns_name, cluster).unwrap_or_default()
 }

@@ -334,8 +334,8 @@ pub fn encode<T: Serialize>(message: &T) -> Bytes {
     postcard::serialize_with_flavor(message, vec![MESSAGE_VERSION]).unwrap_or_default().into()
 }
 
-/// Decodes a request, also that of a release without the field `engine`. Postcard has no optional fields, so the byte of
-/// `None` is appended for that.
+/// Decodes a request. The last field, `engine`, is left out if it is `None`, and by releases that do not have it. Postcard
+/// has no optional fields, so the byte of `None` is appended then.
 pub fn decode_request(bytes: &[u8]) -> Option<JoinRequest> {
     decode(bytes).or_else(|| decode(&[bytes, &[0]].concat()))
 }

@@ -15,14 +15,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::calls::server;
-use super::connection::handshake::{Admitted, Listener, NotAdmitted, admit};
+use super::connection::handshake::{Admitted, HandshakeContext, NotAdmitted, admit};
 use super::joining;
 use super::shared::Shared;
 use super::{Handlers, LogThrottle, MeshError, Purpose, open_port};
 use litefs_py_base::panics;
 
-/// The most handshakes that run at the same time. Further connections are refused at once, so that strangers cannot
-/// use up memory.
+/// The most handshakes that run at the same time. Further connections are refused at once, so that unauthenticated
+/// clients cannot use up memory.
 const HANDSHAKES_MAX: usize = 512;
 /// The pause after a failed accept, for example because no file descriptors are left.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -101,13 +101,19 @@ async fn accept_until(
             accepted = listener.accept() => accepted,
         };
         match accepted {
-            Ok((stream, from)) => {
+            Ok((stream, address)) => {
                 let Ok(permit) = Arc::clone(&handshakes).try_acquire_owned() else {
-                    refuse(&shared, from, &"too many handshakes at the same time");
+                    refuse(&shared, address, &"too many handshakes at the same time");
                     continue;
                 };
                 let shared = Arc::clone(&shared);
-                connections.spawn(serve_connection(shared, handlers.clone(), stream, from, permit));
+                connections.spawn(serve_connection(
+                    shared,
+                    handlers.clone(),
+                    stream,
+                    address,
+                    permit,
+                ));
             }
             Err(error) => {
                 // `may_log` limits the rate of the message. `others` counts the ones that it has suppressed.
@@ -131,34 +137,34 @@ async fn serve_connection(
     address: SocketAddr,
     handshaking: OwnedSemaphorePermit,
 ) {
-    let member = |name: &str| shared.members.borrow().by_name(name).map(|peer| peer.id);
     let tls = shared.tls();
-    let listener = Listener {
+    let context = HandshakeContext {
         cluster: &shared.cluster,
         local_id: shared.local.id,
-        process: shared.process,
-        member,
-        is_clone: &|peer, process| shared.is_clone(peer, process),
+        own_process_number: shared.process_number,
+        member_id_of: |name: &str| shared.members.borrow().by_name(name).map(|peer| peer.id),
+        is_clone: &|peer, process_number| shared.is_clone(peer, process_number),
         log: shared.log.borrow().clone(),
     };
     // `litefs-py doctor` and health checks only connect and close, so that the peek finds the end of the stream.
     if let Ok(Ok(0)) = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await {
         return;
     }
-    let admitted = admit(stream, &tls, listener).await;
-    let (from, process, purpose, connection) = match admitted {
+    let admitted = admit(stream, &tls, context).await;
+    // `process` has the random number of the peer's process, and the version of its program.
+    let (peer, process, purpose, connection) = match admitted {
         Ok(Admitted::Member { from, process, purpose, connection }) => {
             (from, process, purpose, connection)
         }
         // A node that wants to join is not authenticated yet, so it keeps its handshake permit until it is answered.
-        Ok(Admitted::Joiner(connection, release)) => {
-            return joining::serve(connection, release, handlers.joins).await;
+        Ok(Admitted::Joiner(connection, version_check)) => {
+            return joining::serve(connection, version_check, handlers.joins).await;
         }
         // This node probes its own address to detect clones of itself. That is not worth a log message.
         Err(NotAdmitted::Itself) => return,
         Err(reason) => {
-            // The refused node says that it has joined by a log entry that this node lacks. Publish that, so that the
-            // code which watches `Mesh::strangers` can fetch a newer list of members.
+            // A *stranger* says that it has joined by a log entry that this node lacks. Publish that, so that a newer list
+            // of members can be fetched.
             if let NotAdmitted::Rejected { stranger: Some(stranger), .. } = &reason {
                 shared.stranger.send_replace(Some(stranger.clone()));
             }
@@ -167,15 +173,15 @@ async fn serve_connection(
     };
     drop(handshaking);
     // The peer is up, so the task that reconnects to it need not wait before its next attempt.
-    let _ = shared.arrivals.send(from);
+    let _ = shared.arrivals.send(peer);
     let handled = async {
         match purpose {
-            Purpose::Rpc => server::serve(from, connection, Arc::clone(&handlers.rpc)).await,
-            Purpose::Raft => handlers.raft.accept(from, connection).await,
-            Purpose::Bulk => handlers.bulk.accept(from, connection).await,
-            Purpose::Litefs => handlers.litefs.accept(from, connection).await,
-            Purpose::Application => handlers.application.accept(from, connection).await,
-            Purpose::Blocks => handlers.blocks.accept(from, connection).await,
+            Purpose::Rpc => server::serve(peer, connection, Arc::clone(&handlers.rpc)).await,
+            Purpose::Raft => handlers.raft.accept(peer, connection).await,
+            Purpose::Bulk => handlers.bulk.accept(peer, connection).await,
+            Purpose::Litefs => handlers.litefs.accept(peer, connection).await,
+            Purpose::Application => handlers.application.accept(peer, connection).await,
+            Purpose::Blocks => handlers.blocks.accept(peer, connection).await,
         }
     };
     // Run the handler until it ends, or until the peer is no longer allowed. Returning drops the connection.
@@ -183,17 +189,17 @@ async fn serve_connection(
     tokio::select! {
         biased;
         // A clone is admitted while this node has no connection to the original. It is noticed once there is one.
-        () = shared.until_clone(from, process.number) => {}
+        () = shared.until_clone(peer, process.number) => {}
         () = shared.until_outdated(process) => {}
         () = handled => {}
         // A removed member is disconnected at once.
-        _ = members.wait_for(|members| members.get(from).is_none()) => {}
+        _ = members.wait_for(|members| members.get(peer).is_none()) => {}
     }
 }
 
 /// Logs that a connection is refused, at a limited rate. The caller drops it.
-fn refuse(shared: &Shared, from: SocketAddr, reason: &dyn std::fmt::Display) {
+fn refuse(shared: &Shared, address: SocketAddr, reason: &dyn std::fmt::Display) {
     if let Some(others) = shared.refusals.may_log() {
-        tracing::warn!(%from, %reason, others, "refused a connection");
+        tracing::warn!(from = %address, %reason, others, "refused a connection");
     }
 }

@@ -86,7 +86,7 @@ impl Mesh {
             tls: RwLock::new(Arc::new(tls)),
             members: watch::Sender::new(Members::default()),
             refusals: LogThrottle::default(),
-            process: rand::random(),
+            process_number: rand::random(),
             answering: watch::Sender::default(),
             log: watch::Sender::default(),
             fallback_addresses: watch::Sender::default(),
@@ -156,6 +156,7 @@ impl Mesh {
     /// Tells which release of the program a peer runs, as the newest cluster version (the level of features in the Raft
     /// log) that the release supports. The result is `Some(Err(_))` if this node refuses the release as too old, and
     /// `None` if the peer is not connected for any other reason.
+    // RENAME release_of -> newest_version_of
     pub fn release_of(&self, node: NodeId) -> Option<Result<ClusterVersion, Outdated>> {
         match *self.link(node)?.state.borrow() {
             LinkState::Up(_, newest) => Some(Ok(newest)),
@@ -180,6 +181,7 @@ impl Mesh {
     }
 
     /// Sets the fallback address of one peer, after the peer has announced that it has moved there.
+    // RENAME look_for -> set_fallback_address
     pub fn look_for(&self, peer: NodeId, address: String) {
         self.inner.shared.fallback_addresses.send_modify(|addresses| {
             addresses.insert(peer, address);
@@ -212,7 +214,7 @@ impl Mesh {
         let self_at_address = Peer { address: address.to_owned(), ..shared.local.clone() };
         let answer = Dialer(shared).probe(&self_at_address).await.ok()?;
         // Each process draws a random number at its start, and sends it in the handshake.
-        Some(answer.process.number == shared.process)
+        Some(answer.process.number == shared.process_number)
     }
 
     /// Whether that peer answers at its address and accepts this node as a member.

@@ -57,7 +57,7 @@ enum Progress {
 
 impl Progress {
     /// Advances the state by bytes from the client.
-    fn after_request(&mut self, bytes: &[u8]) {
+    fn note_client_bytes(&mut self, bytes: &[u8]) {
         let is_control = bytes.first() == Some(&TLS_RECORD) && bytes.len() <= TLS_CONTROL_BYTES_MAX;
         if matches!(self, Self::Idle | Self::Answered) && !is_control {
             *self = Self::Asked { is_head: bytes.starts_with(b"HEAD ") };
@@ -65,7 +65,7 @@ impl Progress {
     }
 
     /// Advances the state by bytes from the instance.
-    fn after_answer(&mut self, bytes: &[u8]) {
+    fn note_instance_bytes(&mut self, bytes: &[u8]) {
         match self {
             Self::Asked { is_head } => *self = Self::at_start_of_answer(*is_head, bytes),
             Self::Body { left_bytes } if *left_bytes > bytes.len() as u64 => {
@@ -121,7 +121,7 @@ impl Progress {
             },
         };
         if body_start < bytes.len() {
-            progress.after_answer(&bytes[body_start..]);
+            progress.note_instance_bytes(&bytes[body_start..]);
         }
         progress
     }
@@ -198,7 +198,7 @@ impl RequestTracker {
     /// Records bytes from the client. Call this before they are passed on.
     pub(crate) fn note_request(&self, bytes: &[u8]) {
         let mut connection = self.connection.lock();
-        connection.progress.after_request(bytes);
+        connection.progress.note_client_bytes(bytes);
         connection.last_activity = Instant::now();
     }
 
@@ -209,7 +209,7 @@ impl RequestTracker {
     pub(crate) fn note_answer(&self, bytes: &[u8]) -> Option<usize> {
         let mut connection = self.connection.lock();
         let was_asked = matches!(connection.progress, Progress::Asked { .. });
-        connection.progress.after_answer(bytes);
+        connection.progress.note_instance_bytes(bytes);
         connection.last_activity = Instant::now();
         // The excluded states mean: not HTTP/1, an interim answer, and a stream.
         let begins_final_http_answer = was_asked
@@ -239,8 +239,8 @@ mod tests {
         let mut progress = Progress::Idle;
         let step = |part: &&str| {
             match part.strip_prefix('>') {
-                Some(request) => progress.after_request(request.as_bytes()),
-                None => progress.after_answer(part.as_bytes()),
+                Some(request) => progress.note_client_bytes(request.as_bytes()),
+                None => progress.note_instance_bytes(part.as_bytes()),
             }
             !matches!(progress, Progress::Idle | Progress::Answered | Progress::Endless)
         };

@@ -28,11 +28,12 @@ pub struct Shared {
     /// Limits the log lines about refused connections.
     pub refusals: LogThrottle,
     /// A random number that identifies this process. A machine and its clone have everything else in common.
-    pub process: u64,
-    /// For each peer that this node has connected to, the random number (as in `process`) of the process at the other
-    /// end.
+    pub process_number: u64,
+    /// For each peer that this node has connected to, the number of the process that has answered at its address.
+    // RENAME answering -> process_at_address
     pub answering: watch::Sender<BTreeMap<NodeId, u64>>,
     /// What the Raft log says about removed members and the cluster's version.
+    // RENAME log -> log_members
     pub log: watch::Sender<LogMembers>,
     /// Other addresses at which the peers may be, besides those in the Raft log.
     pub fallback_addresses: watch::Sender<BTreeMap<NodeId, String>>,
@@ -46,33 +47,32 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Whether the process with the random number `process`, which claims to be `peer`, is a clone. It is if a different
-    /// process answers at the peer's address. Raft could not tell the two apart, so both might lead in the same term.
-    pub fn is_clone(&self, peer: NodeId, process: u64) -> bool {
-        self.answering.borrow().get(&peer).is_some_and(|answering| *answering != process)
+    /// Whether the process with this number, which claims to be `peer`, is a clone. It is if a different process answers
+    /// at the peer's address. Raft could not tell the two apart, so both might lead in the same term.
+    pub fn is_clone(&self, peer: NodeId, process_number: u64) -> bool {
+        self.answering.borrow().get(&peer).is_some_and(|number| *number != process_number)
     }
 
     /// Returns as soon as [`Self::is_clone`] holds.
-    pub async fn until_clone(&self, peer: NodeId, process: u64) {
-        let mut answering = self.answering.subscribe();
-        while !self.is_clone(peer, process) {
+    pub async fn until_clone(&self, peer: NodeId, process_number: u64) {
+        let mut changes = self.answering.subscribe();
+        while !self.is_clone(peer, process_number) {
             // This cannot fail, because `self` has the sender.
-            let _ = answering.changed().await;
+            let _ = changes.changed().await;
         }
     }
 
-    /// Checks that the process's release is recent enough for this cluster, going by the newest cluster version (the
-    /// level of features in the Raft log) that the release supports.
+    /// Checks that the process's release is recent enough for this cluster.
     pub fn check_release(&self, process: Process) -> Result<(), Outdated> {
         self.log.borrow().check_release(process.newest)
     }
 
     /// Returns as soon as [`Self::check_release`] fails.
     pub async fn until_outdated(&self, process: Process) {
-        let mut log = self.log.subscribe();
+        let mut changes = self.log.subscribe();
         while self.check_release(process).is_ok() {
             // This cannot fail, because `self` has the sender.
-            let _ = log.changed().await;
+            let _ = changes.changed().await;
         }
     }
 

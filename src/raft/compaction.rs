@@ -74,9 +74,9 @@ impl Compactor {
         triggered.map_err(|error| failed(&error))?;
         // This takes as long as the databases need to become durable; if that fails, openraft
         // stops.
-        let mut durable = self.log.state_durable();
+        let mut first_not_durable = self.log.state_durable();
         tokio::select! {
-            reached = durable.wait_for(|next| *next > applied) => {
+            reached = first_not_durable.wait_for(|index| *index > applied) => {
                 reached.map_err(|error| failed(&error))?;
             }
             // The condition is never true, so this branch ends only if openraft stops.
@@ -87,26 +87,31 @@ impl Compactor {
             metrics.snapshot.as_ref().is_some_and(|id| id.index >= applied)
         });
         timeout(NOTE_TIMEOUT, noted).await.map_err(|_| RaftError::Timeout(NOTE_TIMEOUT))??;
-        // The newest `keep` bytes of entries always stay.
+        // The newest `keep_bytes` of entries always stay.
         let goal = self.log.purgeable(self.bounds().keep).map(|index| index.min(applied));
         *self.purge_goal.lock() = goal;
         self.purge().await
+    }
+
+    /// How far to purge now: up to `goal`, unless other nodes still need entries before it.
+    fn purge_index(&self, goal: u64) -> u64 {
+        // Entries stay for other nodes only up to `keep_bytes_max`. The entry that crosses the limit stays too (hence the
+        // 1), so that one large transaction does not force a slow node to take a snapshot.
+        let last_beyond_limit =
+            self.log.purgeable(self.bounds().most).unwrap_or(0).saturating_sub(1);
+        goal.min(self.last_unneeded().max(last_beyond_limit))
     }
 
     /// Purges the entries up to the goal that no node needs, and removes their staged files.
     async fn purge(&self) -> Result<(), RaftError> {
         let staged_before = self.log.staged();
         if let Some(goal) = self.purge_goal() {
-            // Entries that other nodes need stay only up to `most` bytes, and older ones are purged all the same. The
-            // entry that crosses the limit stays too (hence the 1), so that one large transaction does not force a slow
-            // node to take a snapshot.
-            let forced_upto = self.log.purgeable(self.bounds().most).unwrap_or(0).saturating_sub(1);
-            let upto = goal.min(self.last_unneeded().max(forced_upto));
+            let upto = self.purge_index(goal);
             let history = Arc::clone(&self.history);
             let stored = blocking(move || {
                 // The checksums of some entries (landmarks) are saved first. Otherwise the purge could hide that this log
-                // contradicts another node's. The argument would add landmarks from a leader.
-                history.landmarks.store(Vec::new());
+                // contradicts another node's.
+                history.save_landmarks();
                 Ok(())
             });
             stored.await.map_err(|error| failed(&error))?;
@@ -164,8 +169,8 @@ impl Compactor {
     }
 }
 
-/// Compacts whenever the log has grown by [`Compaction::after`] bytes, or by [`ENTRIES_MAX`] entries. An error ends the
-/// task, and goes to `on_fatal` unless the node is `stopping`.
+/// Compacts whenever the log has grown by [`Compaction::trigger_bytes`], or by [`ENTRIES_MAX`] entries. An error ends
+/// the task, and goes to `on_fatal` unless the node is `stopping`.
 pub async fn compact_by_size(
     compactor: Arc<Compactor>,
     stopping: Arc<AtomicBool>,
@@ -226,6 +231,7 @@ impl Pins {
     }
 
     /// The last index that no pin keeps.
+    // RENAME purgeable -> last_unpinned
     pub fn purgeable(&self) -> u64 {
         self.0.lock().after.values().copied().min().unwrap_or(u64::MAX)
     }

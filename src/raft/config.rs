@@ -39,10 +39,13 @@ pub struct RaftConfig {
     /// none, it takes part at once.
     pub peers: Vec<NodeId>,
     /// Whether the id of this node was never used before. Then it cannot have lost a log, and takes part at once.
+    // RENAME newcomer -> has_new_id
     pub newcomer: bool,
     /// Whether the cluster was created before. Then this node never founds another one, whatever the others say.
+    // RENAME founded -> was_founded
     pub founded: bool,
     /// Whether the node neither founds a group nor campaigns before [`super::RaftNode::begin`] is called.
+    // RENAME waits -> defers_campaigning
     pub waits: bool,
     /// The interval of the leader's heartbeats.
     pub heartbeat: Duration,
@@ -62,10 +65,13 @@ pub struct RaftConfig {
 #[derive(Debug, Clone, Copy)]
 pub struct Compaction {
     /// When the log has grown by this much, the state is made durable and the log is purged.
+    // RENAME after -> trigger_bytes
     pub after: u64,
     /// The newest entries stay, up to this size, for nodes that were away for a moment.
+    // RENAME keep -> keep_bytes
     pub keep: u64,
     /// More entries stay, up to this size, while a node lags further behind or receives a snapshot.
+    // RENAME most -> keep_bytes_max
     pub most: u64,
 }
 

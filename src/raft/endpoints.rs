@@ -10,11 +10,11 @@ use litefs_py_mesh::calls;
 
 calls! {
     /// A heartbeat. Entries go over a stream instead.
-    pub AppendCall = 1: Versioned<WireAppend> => Versioned<WireAppended>;
+    pub HeartbeatCall = 1: Versioned<WireAppend> => Versioned<WireAppended>;
     pub VoteCall = 2: Versioned<WireVoteRequest> => Versioned<WireVoteResponse>;
     pub PreVoteCall = 3: Versioned<WireVoteRequest> => Versioned<WireVoteResponse>;
     /// The leader asks another node to take over.
-    pub TransferCall = 4: Versioned<WireTransfer> => Versioned<WireTransferred>;
+    pub LeadershipTransferCall = 4: Versioned<WireTransfer> => Versioned<WireTransferred>;
     /// A follower asks the leader for an entry at which a read is linearizable.
     pub ReadIndexCall = 5: Versioned<()> => Versioned<EntryId>;
     /// A node that began without a log asks for the [`JoinStatus`] of another one.
@@ -32,10 +32,10 @@ mod tests {
 
     #[test]
     fn the_wire_format_is_unchanged() {
-        AppendCall::assert_wire(1, &[1, 3, 2, 1, 0, 1, 3, 9, 0, 0], &[1, 3, 4, 2, 1]);
+        HeartbeatCall::assert_wire(1, &[1, 3, 2, 1, 0, 1, 3, 9, 0, 0], &[1, 3, 4, 2, 1]);
         VoteCall::assert_wire(2, &[1, 3, 2, 0, 1, 2, 9, 1], &[1, 3, 2, 0, 0, 1]);
         PreVoteCall::assert_wire(3, &[1, 3, 2, 0, 1, 2, 9, 0], &[1, 3, 2, 0, 0, 1]);
-        TransferCall::assert_wire(4, &[1, 3, 2, 1, 5, 1, 3, 9], &[1, 0]);
+        LeadershipTransferCall::assert_wire(4, &[1, 3, 2, 1, 5, 1, 3, 9], &[1, 0]);
         ReadIndexCall::assert_wire(5, &[1], &[1, 3, 9]);
         JoiningCall::assert_wire(6, &[1], &[1, 0, 3, 1, 3, 9]);
         SampleCall::assert_wire(7, &[1], &[1, 4, 1, 3, 9, 1, 3, 9, 77]);

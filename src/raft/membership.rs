@@ -26,6 +26,11 @@ pub struct Membership {
 }
 
 impl Membership {
+    /// Whether the witness is a voter, and not absent or a mere learner.
+    pub fn witness_votes(&self) -> bool {
+        !self.pair.is_empty()
+    }
+
     pub(crate) fn from_stored(stored: &StoredMembership) -> Self {
         let membership = stored.membership();
         let newest = membership.get_joint_config().last();

@@ -37,6 +37,7 @@ use litefs_py_logic::cluster::{
 ///
 /// # Errors
 /// The disk failed, or there are no members.
+// RENAME found_group -> create_group
 pub fn found_group(
     directory: &Path,
     own_id: NodeId,

@@ -100,6 +100,7 @@ pub trait Replica: Send + Sync + 'static {
     /// # Errors
     /// The database is not here, or not current enough. The other node tries again, or asks another
     /// node.
+    // RENAME offer -> open_for_sending
     fn offer(
         &self,
         name: &DatabaseName,
@@ -119,6 +120,7 @@ pub trait Replica: Send + Sync + 'static {
     }
 
     /// Notes that a snapshot is being sent to another node, for the metrics.
+    // RENAME note_snapshot_sent -> note_snapshot_begun
     fn note_snapshot_sent(&self) {}
 
     /// Replaces the databases of this node by those of the snapshot, and blocks until they are
@@ -138,6 +140,7 @@ pub trait Replica: Send + Sync + 'static {
 ///
 /// Applications keep writing the database. So pages are read only while a position is *held*, which works like a read
 /// transaction of SQLite: all pages are as of that position, and the WAL cannot be reset meanwhile.
+// RENAME Pages -> PageReader
 pub trait Pages: Send {
     /// The page size in bytes.
     fn page_size(&self) -> u32;
@@ -152,6 +155,7 @@ pub trait Pages: Send {
     ///
     /// # Errors
     /// The database was deleted or replaced, or an application keeps it busy for too long.
+    // RENAME hold_position -> hold_newest_position
     fn hold_position(&mut self) -> io::Result<()>;
 
     /// Releases the position, so that the WAL of the database can be reset.
@@ -159,6 +163,7 @@ pub trait Pages: Send {
 }
 
 /// A database at one position, opened for sending to a node that may have some of its pages.
+// RENAME Offered -> OutgoingDatabase
 pub struct Offered {
     /// The index of the last log entry that the pages include.
     pub index: u64,

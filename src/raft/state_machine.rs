@@ -1,8 +1,8 @@
 //! The Raft state machine, which openraft drives.
 //!
 //! It has two parts. The replicated [`State`] is in memory: the cluster's metadata, and the number and checksum of each
-//! database's last transaction. The databases themselves are behind the [`Replica`], which is told of each applied
-//! entry.
+//! database's last transaction. The databases themselves are behind the trait [`Replica`], which is told of each entry
+//! with an [`Applied`].
 //!
 //! Building a snapshot copies nothing: it syncs the databases and writes the `State` to the *state file*, after which
 //! the log may be purged. The *committed mark* is the commit index as the log stores it, and a restart replays the log
@@ -71,7 +71,7 @@ pub struct SharedMachine {
     /// unnoticed. Whoever needs both locks takes `current` first.
     pub digests: Mutex<Digests>,
     /// The last entry that was applied.
-    applied: watch::Sender<Option<EntryId>>,
+    last_applied: watch::Sender<Option<EntryId>>,
     /// A notification after each snapshot, and after each [`Change`] of the cluster's metadata.
     pub changes: watch::Sender<()>,
     pub replica: Arc<dyn Replica>,
@@ -89,13 +89,13 @@ impl SharedMachine {
         log: Log,
         initial: AppliedState,
     ) -> Self {
-        let applied = watch::Sender::new(initial.applied.as_ref().map(entry_id));
+        let last_applied = watch::Sender::new(initial.applied.as_ref().map(entry_id));
         let digests = Mutex::new(Digests::from_state(&initial.state));
         let changes = watch::Sender::default();
         Self {
             current: Mutex::new(initial),
             digests,
-            applied,
+            last_applied,
             changes,
             replica,
             file,
@@ -106,7 +106,7 @@ impl SharedMachine {
 
     /// Lets the machine apply entries that the log does not have, for openraft's test suite.
     #[cfg(test)]
-    pub fn unflushed(mut self) -> Self {
+    pub fn without_waiting_for_log(mut self) -> Self {
         self.waits_for_log = false;
         self
     }
@@ -123,7 +123,7 @@ impl SharedMachine {
     }
 
     pub fn applied(&self) -> watch::Receiver<Option<EntryId>> {
-        self.applied.subscribe()
+        self.last_applied.subscribe()
     }
 
     /// Makes `target` durable in this order: committed mark, databases, state file. Only then is the log told that it
@@ -132,8 +132,7 @@ impl SharedMachine {
         let Some(applied) = target.applied.as_ref().map(entry_id) else { return Ok(()) };
         let shared = Arc::clone(self);
         blocking(move || {
-            // `build_snapshot` retries some kinds of errors, such as a full disk. A failed log never recovers, so its
-            // error is wrapped into one of the kind `Other`, which is not retried.
+            // A failed log never recovers, so its error gets the kind `Other`, which `is_temporary` does not accept.
             shared.sync_committed().map_err(io::Error::other)?;
             shared.replica.make_durable(applied)?;
             let meta = WireMeta::from_openraft(target.applied.as_ref(), &target.membership);
@@ -159,65 +158,64 @@ impl Machine {
     /// Applies one committed entry to the state, and then passes it to the replica.
     async fn apply_entry(&self, entry: Entry) -> io::Result<ProposalResponse> {
         let id = entry_id(&entry.log_id);
-        // openraft applies entries that a majority has flushed. This node must have flushed them too, or a crash could
+        // openraft applies entries that a majority has synced. This node must have synced them too, or a crash could
         // leave its databases ahead of its log.
         if self.0.waits_for_log {
             self.0.log.wait_flushed(id.index).await?;
         }
-
-        // Apply the entry to the state. The next three options stay `None` unless the entry changes that part, and tell
-        // the replica its new value otherwise.
-        let mut membership = None;
-        let mut applications = None;
-        let mut learners = None;
-        let mut response = ProposalResponse::default();
         let is_change = matches!(entry.payload, Payload::Normal(Proposal::Change(_)));
-        let (command, effect) = {
-            let mut current = self.0.current.lock();
-            let mut digests = self.0.digests.lock();
-            let state = Arc::make_mut(&mut current.state);
-            let command_and_effect = match entry.payload {
-                // `skip` only advances the state's last applied entry.
-                Payload::Blank => {
-                    state.skip(id);
-                    (None, None)
-                }
-                Payload::Membership(new) => {
-                    state.skip(id);
-                    current.membership = StoredMembership::new(Some(entry.log_id), new);
-                    membership = Some(Membership::from_stored(&current.membership));
-                    (None, None)
-                }
-                // An operation on the data, such as a transaction. `digests.apply` applies it to `state`, and updates
-                // the checksum. The effect says what it did, or why it was refused.
-                Payload::Normal(Proposal::Command(command)) => {
-                    let effect = digests.apply(state, id, &command);
-                    (Some(command), Some(effect))
-                }
-                // A change of the cluster's metadata. If the state refuses it, the proposer gets the reason.
-                Payload::Normal(Proposal::Change(change)) => {
-                    response = ProposalResponse(state.change(id, &change).err());
-                    if matches!(change, Change::Application(_)) {
-                        applications = Some(Arc::clone(state.applications()));
-                    } else {
-                        learners = Some(state.registry().learners());
-                    }
-                    (None, None)
-                }
-            };
-            current.applied = Some(entry.log_id);
-            digests.note_applied(id);
-            command_and_effect
-        };
-
-        // Tell the replica and the watchers, without the locks.
-        let applied = Applied { entry: id, command, effect, membership, applications, learners };
-        self.0.replica.applied(applied);
-        self.0.applied.send_replace(Some(id));
+        let (report, response) = self.apply_to_state(entry);
+        self.0.replica.applied(report);
+        self.0.last_applied.send_replace(Some(id));
         if is_change {
             self.0.changes.send_replace(());
         }
         Ok(response)
+    }
+
+    /// Applies an entry to the state in memory. Returns the report for the replica, and the response for the proposer.
+    fn apply_to_state(&self, entry: Entry) -> (Applied, ProposalResponse) {
+        let id = entry_id(&entry.log_id);
+        // The report has only the parts that the entry changes.
+        let mut report = Applied {
+            entry: id,
+            command: None,
+            effect: None,
+            membership: None,
+            applications: None,
+            learners: None,
+        };
+        let mut response = ProposalResponse::default();
+        let mut current = self.0.current.lock();
+        let mut digests = self.0.digests.lock();
+        let state = Arc::make_mut(&mut current.state);
+        match entry.payload {
+            // `skip` only advances the state's last applied entry.
+            Payload::Blank => state.skip(id),
+            Payload::Membership(new) => {
+                state.skip(id);
+                current.membership = StoredMembership::new(Some(entry.log_id), new);
+                report.membership = Some(Membership::from_stored(&current.membership));
+            }
+            // An operation on the data, such as a transaction. `digests.apply` applies it to `state`, and updates the
+            // checksum. The effect says what it did, or why it was refused.
+            Payload::Normal(Proposal::Command(command)) => {
+                report.effect = Some(digests.apply(state, id, &command));
+                report.command = Some(command);
+            }
+            // A change of the cluster's metadata. If the state refuses it, the proposer gets the reason.
+            Payload::Normal(Proposal::Change(change)) => {
+                response = ProposalResponse(state.change(id, &change).err());
+                if matches!(change, Change::Application(_)) {
+                    report.applications = Some(Arc::clone(state.applications()));
+                } else {
+                    report.learners = Some(state.registry().learners());
+                }
+            }
+        }
+        current.applied = Some(entry.log_id);
+        digests.note_applied(id);
+        (report, response)
     }
 }
 
@@ -271,7 +269,7 @@ impl RaftStateMachine<Types> for Machine {
         .await?;
         *self.0.digests.lock() = Digests::from_state(&new.state);
         *self.0.current.lock() = new;
-        self.0.applied.send_replace(Some(applied));
+        self.0.last_applied.send_replace(Some(applied));
         self.0.changes.send_replace(());
         // The log waits for this before it drops the entries that the snapshot replaces.
         self.0.log.state_is_durable(applied.index);
@@ -293,6 +291,12 @@ fn live_snapshot(shared: &SharedMachine, applied: &AppliedState) -> Snapshot {
     }
 }
 
+/// Whether making the state durable may succeed later: an application keeps a database busy, or the disk is full.
+fn is_temporary(error: &io::Error) -> bool {
+    use io::ErrorKind::{ResourceBusy, StorageFull, TimedOut};
+    matches!(error.kind(), TimedOut | ResourceBusy | StorageFull)
+}
+
 /// Makes the state durable, which openraft calls building a snapshot.
 pub struct Builder {
     shared: Arc<SharedMachine>,
@@ -304,15 +308,11 @@ impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        // Returning an error stops openraft. That is wrong if an application only keeps a database busy, or if the disk
-        // is full. `Job::retry` repeats an attempt for as long as it returns `Err`. So an attempt returns such a
-        // temporary error as `Err`, and wraps success or a fatal error in `Ok`.
+        // Returning an error stops openraft, so temporary ones are retried. `Job::retry` repeats an attempt until that
+        // returns `Ok`, which here wraps the final outcome. The job is named for what the operator sees held up.
         let attempt = || async {
-            use io::ErrorKind::{ResourceBusy, StorageFull, TimedOut};
             match self.shared.make_durable(self.target.clone()).await {
-                Err(error) if matches!(error.kind(), TimedOut | ResourceBusy | StorageFull) => {
-                    Err(error)
-                }
+                Err(error) if is_temporary(&error) => Err(error),
                 final_outcome => Ok(final_outcome),
             }
         };

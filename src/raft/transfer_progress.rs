@@ -39,6 +39,7 @@ pub struct DatabaseTransfer {
     /// The size of the database in bytes.
     pub total: u64,
     /// The time since the transfer began.
+    // RENAME since -> elapsed
     pub since: Duration,
 }
 
@@ -128,6 +129,7 @@ impl DatabaseTransfers {
     }
 
     /// The present state of all running transfers.
+    // RENAME now -> report
     pub fn now(&self) -> Vec<DatabaseTransfer> {
         self.running
             .lock()
@@ -161,6 +163,7 @@ impl TransferProgress {
     }
 
     /// The present state of the transfer.
+    // RENAME now -> report
     pub fn now(&self) -> DatabaseTransfer {
         // The stages in the order of their discriminants.
         let stages = [Stage::Comparing, Stage::Sending, Stage::Receiving, Stage::Installing];

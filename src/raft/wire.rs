@@ -196,6 +196,7 @@ impl WireEntry {
         }
     }
 
+    // RENAME into_entry -> into_openraft
     pub fn into_entry(self) -> Result<Entry, WireError> {
         let payload = match self.payload {
             WirePayload::Blank => Payload::Blank,
@@ -240,6 +241,7 @@ impl WireVote {
         }
     }
 
+    // RENAME vote -> into_openraft
     pub fn vote(self) -> Vote {
         if self.committed {
             Vote::new_committed(self.term, self.node)
@@ -275,6 +277,7 @@ impl WireAppend {
         }
     }
 
+    // RENAME request -> into_openraft
     pub fn request(self) -> Result<AppendEntriesRequest<Types>, WireError> {
         Ok(AppendEntriesRequest {
             vote: self.vote.vote(),
@@ -335,6 +338,7 @@ impl WireVoteRequest {
     ///
     /// openraft needs to know from which leader a transfer comes, and ignores its lease only for that leader. The
     /// message does not say, so the leader that the receiver follows is filled in.
+    // RENAME request -> into_openraft
     pub fn request(self, receiver_vote: WireVote) -> VoteRequest<Types> {
         VoteRequest {
             vote: self.vote.vote(),
@@ -353,6 +357,7 @@ impl WireVoteResponse {
         }
     }
 
+    // RENAME response -> into_openraft
     pub fn response(self) -> VoteResponse<Types> {
         VoteResponse::new(self.vote.vote(), self.last.map(log_id), self.granted)
     }
@@ -373,6 +378,7 @@ impl WireTransferred {
         }
     }
 
+    // RENAME response -> into_openraft
     pub fn response(self) -> TransferLeaderResponse<Types> {
         match self {
             Self::Ok => Ok(()),

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::messages::{Reply, Request, encode};
+use crate::messages::{AuthenticatedQuestion, Reply, encode};
 use crate::{Answer, Question, Token, TokenError};
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_mesh::{Connection, connect_pinned};
@@ -88,7 +88,7 @@ impl Client {
     /// Sends the question over the idle connection, or over a new one if there is none or it fails.
     async fn request(&self, question: Question) -> Result<Answer, WitnessError> {
         let token = self.token.clone()?;
-        let request = Request { secret: token.secret, question };
+        let request = AuthenticatedQuestion { secret: token.secret, question };
         let idle = self.connection.lock().take();
         // The idle connection is dead if the witness was restarted, so any failure leads to a new connection. Sending a
         // swap twice is harmless, because it succeeds only once.
@@ -111,7 +111,11 @@ impl Client {
     }
 
     /// Sends a request and reads its reply. On success, keeps the connection for the next request.
-    async fn exchange(&self, mut connection: Connection, request: &Request) -> io::Result<Reply> {
+    async fn exchange(
+        &self,
+        mut connection: Connection,
+        request: &AuthenticatedQuestion,
+    ) -> io::Result<Reply> {
         connection.sender.send(encode(request).into()).await.map_err(io::Error::other)?;
         let frame = connection.receiver.recv().await.map_err(io::Error::other)?;
         let reply = serde_json::from_slice(&frame.ok_or(io::ErrorKind::UnexpectedEof)?)?;

@@ -11,6 +11,7 @@
 //!   proves itself with the token's secret.
 #![forbid(unsafe_code)]
 
+mod callers;
 mod client;
 mod lender;
 mod messages;

@@ -1,7 +1,7 @@
 //! The protocol between a node and its witness, the third machine that lends its Raft vote to one of two nodes.
 //!
 //! A request reads the witness's record, which names the holder of the vote, and may *swap* it (compare-and-swap). Each
-//! message is one frame of JSON, and each [`Request`] gets one [`Reply`].
+//! message is one frame of JSON. A [`Question`] travels in an [`AuthenticatedQuestion`], and gets one [`Reply`].
 //!
 //! A running node also describes itself in each request ([`Caller`]). From that the witness recognises two kinds of
 //! copies, which must not borrow the vote: a *clone*, which is a second process that runs as the same node, and a
@@ -16,7 +16,7 @@ use litefs_py_base::{EntryId, NodeId};
 
 /// A question together with the secret from the witness's token, which authenticates the node.
 #[derive(Serialize, Deserialize)]
-pub struct Request {
+pub struct AuthenticatedQuestion {
     pub secret: [u8; 16],
     #[serde(flatten)]
     pub question: Question,
@@ -25,7 +25,7 @@ pub struct Request {
 /// What a node asks the witness to do. The default only reads the record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Question {
-    /// A new record, which replaces the present one if it has the next generation.
+    /// A new record, which replaces the present one if its `generation`, the record's version, is the next one.
     pub swap: Option<WitnessRecord>,
     /// The node that asks. It is `None` for a one-off request, such as a check before the witness is added.
     pub caller: Option<Caller>,
@@ -41,17 +41,23 @@ pub struct Caller {
     /// A random id of the node's process. Two copies of one machine have everything else in common.
     pub process: u64,
     /// How much evidence the process has that it is the real node.
+    #[serde(rename = "credit")]
+    // RENAME credit -> credibility
     pub credit: Credibility,
     /// The silence after which the witness may take the process for dead. It asks again well within this time.
     pub silence_max_ms: u64,
     /// The id under which the witness is a Raft voter in this node's cluster, or `None` if the node knows of no such vote.
     pub voter: Option<NodeId>,
     /// The last entry of the node's Raft log.
+    #[serde(rename = "last")]
+    // RENAME last -> last_entry
     pub last: Option<EntryId>,
     /// The last entry that the node knows to be committed.
     pub committed: Option<EntryId>,
     /// The record in the last answer that the node got from this witness. A witness whose disk was restored from an old
     /// image learns from it what it has forgotten.
+    #[serde(rename = "seen")]
+    // RENAME seen -> last_record
     pub seen: Option<WitnessRecord>,
     /// The [`Answer::receipt`] of that answer, or 0 before the first one. Nodes of release 0.5.0 send none.
     pub receipt: Option<u64>,
@@ -84,10 +90,12 @@ pub enum Recognition {
     /// It is the only process of its node.
     Sole,
     /// It is the real node, and a clone is running beside it.
+    #[serde(rename = "original")]
+    // RENAME Original -> OriginalWithClone
     Original,
     /// The witness has not run for long enough to have heard all processes.
     Starting,
-    /// Its log lacks the floor, or it does not know the witness's present vote, while another running process does.
+    /// Another running process has the floor in its log and knows the witness's present vote, and this one does not.
     Behind,
     /// Another process of its node ranks higher, and may still be running. The rank goes by [`Credibility`], and then by
     /// which process asked first.
@@ -98,6 +106,7 @@ pub enum Recognition {
 
 impl Recognition {
     /// Checks whether the process may borrow the vote in the name of its node.
+    // RENAME check -> check_may_borrow
     pub fn check(self) -> Result<(), LoanRefusal> {
         match self {
             Self::Sole | Self::Original => Ok(()),
@@ -108,13 +117,14 @@ impl Recognition {
         }
     }
 
-    /// Whether [`Self::check`] succeeds.
+    /// Whether [`Self::check_may_borrow`] succeeds.
+    // RENAME is_rightful -> may_borrow
     pub fn is_rightful(self) -> bool {
         self.check().is_ok()
     }
 }
 
-/// What the witness sends back for a [`Request`].
+/// The witness's [`Answer`], or its refusal to give one.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reply {
@@ -135,7 +145,8 @@ pub struct Answer {
     pub fault: Option<String>,
     /// What the witness takes the caller for, or `None` if the question had no caller.
     pub recognition: Option<Recognition>,
-    /// A number that identifies this answer. The caller repeats it, which proves that it has lived to receive the answer.
+    /// A number that identifies this answer. The caller repeats it, which proves that it was still running at this
+    /// time. From that the witness sees whether two processes of a node have run at the same time.
     #[serde(default)]
     pub receipt: u64,
 }

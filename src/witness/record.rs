@@ -5,9 +5,9 @@
 //! entry of the Raft log, by which the witness recognises a node whose log is out of date.
 //!
 //! # Rules
-//! - **Each swap raises the floor.** A swap raises the floor to the last committed entry, and the log of a borrower has
-//!   to reach the floor. Without this rule, node B could be restored from an image that lacks what node A has committed
-//!   during an earlier loan, borrow the vote, and lose those commits.
+//! - **A loan and its end raise the floor** to the last committed entry, and no swap lowers the floor of a vote. The log
+//!   of a borrower has to reach the floor. Without this rule, node B could be restored from an image that lacks what
+//!   node A has committed during an earlier loan, borrow the vote, and lose those commits.
 //! - **A record lends only its own vote.** Each time that a leader makes the witness a Raft voter, it picks a new voter
 //!   id and creates the record with it. A borrower has to name that id. Without this rule, node B could borrow from a
 //!   witness that was emptied during A's loan, and a node that was replaced long ago could be switched on and borrow.

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::Store;
 use crate::client::ANSWER_TIMEOUT;
-use crate::messages::{Reply, Request, encode};
+use crate::messages::{AuthenticatedQuestion, Reply, encode};
 use litefs_py_mesh::{Connection, PinnedServer, secret_sha256};
 
 /// When more connections than this have yet to show the secret, the oldest one is closed.
@@ -77,7 +77,7 @@ impl Server {
     }
 
     /// Performs the TLS handshake and reads the first request. Returns `None` unless that request has the secret.
-    async fn admit(self, stream: TcpStream) -> Option<(Connection, Request)> {
+    async fn admit(self, stream: TcpStream) -> Option<(Connection, AuthenticatedQuestion)> {
         let mut connection = self.tls.accept(stream).await.ok()?;
         let request = self.receive(&mut connection).await?;
         Some((connection, request))
@@ -85,9 +85,9 @@ impl Server {
 
     /// Reads the next request. Returns `None` if the connection has ended, or the request is malformed or lacks the
     /// secret.
-    async fn receive(&self, connection: &mut Connection) -> Option<Request> {
+    async fn receive(&self, connection: &mut Connection) -> Option<AuthenticatedQuestion> {
         let frame = connection.receiver.recv().await.ok()??;
-        let request: Request = serde_json::from_slice(&frame).ok()?;
+        let request: AuthenticatedQuestion = serde_json::from_slice(&frame).ok()?;
         if secret_sha256(&request.secret) == self.secret_sha256 {
             return Some(request);
         }
@@ -96,7 +96,11 @@ impl Server {
     }
 
     /// Answers `request` and all later ones of an admitted connection. The result is always `None`, and only allows `?`.
-    async fn answer(self, mut connection: Connection, mut request: Request) -> Option<()> {
+    async fn answer(
+        self,
+        mut connection: Connection,
+        mut request: AuthenticatedQuestion,
+    ) -> Option<()> {
         loop {
             let process = request.question.caller.as_ref().map(|caller| caller.process);
             let mut store = self.lock_store().await?;

@@ -133,7 +133,7 @@ impl Dialer<'_> {
         // This is the index of the log entry that has this node's list of members. A listener that does not know this
         // node can tell from it whether its own list is out of date.
         let listed = self.0.log.borrow().index;
-        let process = Process::own(self.0.process);
+        let process = Process::own(self.0.process_number);
         let hello = Hello { from: self.0.local.id, to: peer.id, listed, process };
         connection.sender.send(hello.encode()).await.map_err(|e| failed(as_io(e)))?;
         let answer = one_frame(&mut connection).await.map_err(failed)?;
@@ -155,7 +155,7 @@ pub enum NotAdmitted {
     #[error("the handshake took longer than {HANDSHAKE_TIMEOUT:?}")]
     TooSlow,
     #[error("{0}")]
-    Tls(io::Error),
+    Io(io::Error),
     /// The node is no member, or not the one that it claims to be. `stranger` is set if the node says that its own Raft
     /// log lists both nodes as members, which suggests that this node's list is out of date.
     #[error("{name}: {reason}")]
@@ -168,17 +168,65 @@ pub enum NotAdmitted {
 }
 
 /// What the listening side of the handshake knows about this node and the members.
-pub struct Listener<'a, M> {
+pub struct HandshakeContext<'a, M> {
     pub cluster: &'a str,
     pub local_id: NodeId,
     /// The random number that identifies this process.
-    pub process: u64,
+    pub own_process_number: u64,
     /// Finds the id of the member with a name.
-    pub member: M,
+    pub member_id_of: M,
     /// Tells from a member's id and a process's number whether that process is a clone.
     pub is_clone: &'a (dyn Fn(NodeId, u64) -> bool + Sync),
     /// What the Raft log says about removed members and the cluster's version.
     pub log: LogMembers,
+}
+
+/// What the certificate of a connecting node says.
+struct Certified {
+    dns_name: String,
+    /// The other member that has this name, if any.
+    member_id: Option<NodeId>,
+}
+
+impl<M> HandshakeContext<'_, M> {
+    /// Decides whether to accept the node that has sent `hello`.
+    fn judge_hello(&self, hello: &Bytes, certified: &Certified) -> Result<Hello, NotAdmitted> {
+        // This is empty if the certificate is for another cluster.
+        let node_name = greeting::label(&certified.dns_name, self.cluster);
+        let outdated = |why| NotAdmitted::Outdated { name: node_name.clone(), why };
+        let rejected = |reason, stranger| NotAdmitted::Rejected {
+            name: certified.dns_name.clone(),
+            reason,
+            stranger,
+        };
+        let Some(hello) = Hello::decode(hello) else { return Err(outdated(Outdated::TooOld)) };
+        let is_for_this_node = hello.to == self.local_id;
+
+        if certified.member_id != Some(hello.from) {
+            // The node is not the member that it claims to be. It is refused in any case, and this finds the reason.
+            if self.log.has_removed(hello.from, &node_name) {
+                return Err(rejected(Rejection::Removed, None));
+            }
+            if is_for_this_node && hello.from == self.local_id {
+                return Err(NotAdmitted::Itself);
+            }
+            let stranger = match hello.listed {
+                Some(index) if is_for_this_node && !node_name.is_empty() => {
+                    Some(Stranger { node: hello.from, name: node_name.clone(), index })
+                }
+                _ => None,
+            };
+            return Err(rejected(Rejection::UnknownMember, stranger));
+        }
+        if !is_for_this_node {
+            return Err(rejected(Rejection::WrongNode, None));
+        }
+        if (self.is_clone)(hello.from, hello.process.number) {
+            return Err(rejected(Rejection::Clone, None));
+        }
+        self.log.check_release(hello.process.newest).map_err(outdated)?;
+        Ok(hello)
+    }
 }
 
 /// Makes the handshake on an incoming connection, and accepts or refuses it. Only a member or a joining node gets past
@@ -186,9 +234,9 @@ pub struct Listener<'a, M> {
 pub async fn admit<M: Fn(&str) -> Option<NodeId>>(
     stream: TcpStream,
     tls: &Tls,
-    listener: Listener<'_, M>,
+    context: HandshakeContext<'_, M>,
 ) -> Result<Admitted, NotAdmitted> {
-    timeout(HANDSHAKE_TIMEOUT, answer_handshake(stream, tls, listener))
+    timeout(HANDSHAKE_TIMEOUT, answer_handshake(stream, tls, context))
         .await
         .map_err(|_| NotAdmitted::TooSlow)?
 }
@@ -197,77 +245,46 @@ pub async fn admit<M: Fn(&str) -> Option<NodeId>>(
 async fn answer_handshake<M: Fn(&str) -> Option<NodeId>>(
     stream: TcpStream,
     tls: &Tls,
-    listener: Listener<'_, M>,
+    context: HandshakeContext<'_, M>,
 ) -> Result<Admitted, NotAdmitted> {
-    let Listener { cluster, local_id, process, member, is_clone, log } = listener;
     // Use the shortest TCP timeout until the purpose is known.
-    socket::prepare(&stream, Purpose::Rpc.user_timeout()).map_err(NotAdmitted::Tls)?;
+    socket::prepare(&stream, Purpose::Rpc.user_timeout()).map_err(NotAdmitted::Io)?;
 
     // Step 1: TLS. The settings depend on the ALPN names in the client's first message, because a joining node has no
     // certificate. A joining node also names its release in one of them.
     let started = LazyConfigAcceptor::new(Acceptor::default(), stream).await;
-    let started = started.map_err(NotAdmitted::Tls)?;
+    let started = started.map_err(NotAdmitted::Io)?;
     let settings = tls.server(&started.client_hello());
     let joiner_version = offered_version(started.client_hello().alpn().into_iter().flatten());
-    let stream = started.into_stream(settings).await.map_err(NotAdmitted::Tls)?;
+    let stream = started.into_stream(settings).await.map_err(NotAdmitted::Io)?;
     let (socket, session) = stream.get_ref();
     if session.alpn_protocol() == Some(JOIN_ALPN) {
         let connection = Connection::new(TlsStream::Server(stream), joining::MESSAGE_MAX);
-        return Ok(Admitted::Joiner(connection, log.check_release(joiner_version)));
+        return Ok(Admitted::Joiner(connection, context.log.check_release(joiner_version)));
     }
     let Some(purpose) = session.alpn_protocol().and_then(Purpose::from_alpn) else {
-        return Err(NotAdmitted::Tls(invalid("it names no purpose (ALPN)")));
+        return Err(NotAdmitted::Io(invalid("it names no purpose (ALPN)")));
     };
-    socket::prepare(socket, purpose.user_timeout()).map_err(NotAdmitted::Tls)?;
+    socket::prepare(socket, purpose.user_timeout()).map_err(NotAdmitted::Io)?;
     let dns_name = tls::dns_name(session.peer_certificates())
-        .ok_or_else(|| NotAdmitted::Tls(invalid("its certificate has no single DNS name")))?;
-    // This is the id of the other member that the certificate is for, or `None` if it is for none.
-    let certified_id = names::node_of(&dns_name, cluster).and_then(|label| member(&label));
+        .ok_or_else(|| NotAdmitted::Io(invalid("its certificate has no single DNS name")))?;
+    let member_id =
+        names::node_of(&dns_name, context.cluster).and_then(|name| (context.member_id_of)(&name));
+    let certified = Certified { dns_name, member_id };
 
-    // Step 2: read the hello, and decide. The first arm that matches wins.
+    // Step 2: read the hello, and decide.
     let mut connection = Connection::new(TlsStream::Server(stream), HELLO_MAX);
-    let hello = one_frame(&mut connection).await.map_err(NotAdmitted::Tls)?;
-    let rejected =
-        |reason, stranger| NotAdmitted::Rejected { name: dns_name.clone(), reason, stranger };
-    // This is the node's name within the DNS name. It is empty if the certificate is for another cluster.
-    let name = greeting::label(&dns_name, cluster);
-    let outdated = |why| NotAdmitted::Outdated { name: name.clone(), why };
-    let decided = match Hello::decode(&hello) {
-        None => Err(outdated(Outdated::TooOld)),
-        // The id that the hello claims is not that of the certificate's member. The node is refused in any case, and
-        // the rest only finds the reason.
-        Some(Hello { from, to, listed, .. }) if certified_id != Some(from) => {
-            Err(if log.has_removed(from, &name) {
-                rejected(Rejection::Removed, None)
-            } else if to == local_id && from == local_id {
-                NotAdmitted::Itself
-            } else {
-                // `listed` is the log entry by which the node claims to be a member.
-                let stranger = match listed {
-                    Some(index) if to == local_id && !name.is_empty() => {
-                        Some(Stranger { node: from, name: name.clone(), index })
-                    }
-                    _ => None,
-                };
-                rejected(Rejection::UnknownMember, stranger)
-            })
-        }
-        Some(hello) if hello.to != local_id => Err(rejected(Rejection::WrongNode, None)),
-        Some(hello) if is_clone(hello.from, hello.process.number) => {
-            Err(rejected(Rejection::Clone, None))
-        }
-        Some(hello) => log.check_release(hello.process.newest).map(|()| hello).map_err(outdated),
-    };
+    let hello = one_frame(&mut connection).await.map_err(NotAdmitted::Io)?;
+    let decided = context.judge_hello(&hello, &certified);
 
-    // Step 3: send the answer, also if it is a refusal. It names this process, which is all that `Itself` wants to
-    // know.
+    // Step 3: send the answer. Even a refusal names this process, because `Dialer::probe` asks only for that.
     let verdict = decided.as_ref().map(drop).map_err(|refusal| match refusal {
         NotAdmitted::Rejected { reason, .. } => *reason,
         NotAdmitted::Outdated { .. } => Rejection::Version,
         _ => Rejection::UnknownMember,
     });
-    let answer = Answer { verdict, process: Process::own(process) };
-    connection.sender.send(answer.encode()).await.map_err(|e| NotAdmitted::Tls(as_io(e)))?;
+    let answer = Answer { verdict, process: Process::own(context.own_process_number) };
+    connection.sender.send(answer.encode()).await.map_err(|e| NotAdmitted::Io(as_io(e)))?;
     let Hello { from, process, .. } = match decided {
         Ok(hello) => hello,
         Err(refusal) => {

@@ -22,6 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Where to find one peer. This caches the peer's IP addresses, which are used while the name service does not answer,
 /// so that its outage does not separate the nodes.
 #[derive(Debug, Default)]
+// RENAME Resolved -> PeerAddressCache
 pub struct Resolved {
     /// The result of the last successful lookup.
     known: Mutex<Vec<SocketAddr>>,

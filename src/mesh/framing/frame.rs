@@ -94,6 +94,7 @@ impl Connection {
     }
 
     /// Ends the framing. What both sides send from now on is a plain stream of bytes, without any time limit.
+    /// Frames that were fed but not flushed are lost.
     pub fn into_stream(self) -> impl AsyncRead + AsyncWrite + Send + Unpin {
         let Self { sender, receiver } = self;
         // The decoder may have read bytes beyond the last frame. They are the start of the stream.
@@ -316,7 +317,9 @@ impl FrameReceiver {
 pub struct Decoder {
     buffer: BytesMut,
     max: usize,
-    /// The length of the incomplete frame in the buffer, or 0 while its header is incomplete too. `None` between frames.
+    /// The length of the incomplete frame in the buffer, or 0 while its header is incomplete too. It is `None` if the
+    /// last attempt to decode has found the buffer empty.
+    // RENAME begun -> incomplete_len
     begun: Option<usize>,
 }
 

@@ -37,6 +37,7 @@ const CA_VALIDITY: Duration = Duration::from_hours(3650 * 24);
 const NODE_VALIDITY: Duration = Duration::from_hours(730 * 24);
 /// The year 4000, counted from 1970. A clock that shows a later time is wrong, and is taken to show this one, so that
 /// the expiry date can still be written in X.509.
+// RENAME LATEST -> CLOCK_MAX
 const LATEST: Duration = Duration::from_hours(17_794_608);
 
 /// The bytes that precede the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, 7 and 10.3).
@@ -249,6 +250,7 @@ fn new_key() -> Result<KeyPair, rcgen::Error> {
 ///
 /// # Errors
 /// No key can be created.
+// RENAME request_certificate -> new_key_and_request
 pub fn request_certificate() -> Result<(String, String), CaError> {
     let make = |source| CaError::Make { name: "a request".into(), source };
     let key = new_key().map_err(make)?;

@@ -35,7 +35,7 @@ pub fn counters_path(socket: &Path, epoch: u64) -> PathBuf {
 }
 
 /// Opens the counters that an earlier daemon has left beside the socket, each with its epoch. Removes those from before a
-/// reboot.
+/// reboot, and any others that cannot be opened.
 pub fn find_counters(socket: &Path) -> Vec<(u64, CountersFile)> {
     let open = |entry: fs::DirEntry| {
         // The directory has other files too. Ours are those whose name `counters_path` gives for the number at its end.
@@ -57,6 +57,7 @@ pub fn find_counters(socket: &Path) -> Vec<(u64, CountersFile)> {
 }
 
 /// A mapping of the file, with read access to the counters.
+// RENAME Counters -> CountersReader
 pub struct Counters(MmapRaw);
 
 impl Counters {
@@ -116,6 +117,7 @@ fn check_boot_id(file: &File) -> io::Result<()> {
 }
 
 /// A writable mapping of the file, for the daemon.
+// RENAME CountersFile -> CountersWriter
 pub struct CountersFile {
     pub counters: Counters,
     path: PathBuf,

@@ -67,15 +67,15 @@ async fn frozen(ca: &Ca, listener: &tokio::net::TcpListener) -> Connection {
     let name = "node2.test.litefs.internal";
     let tls = tls::Tls::new(&identity, ca.certificate_pem(), name).expect("good");
     let (stream, _) = listener.accept().await.expect("a client");
-    let listener = handshake::Listener {
+    let context = handshake::HandshakeContext {
         cluster: "test",
         local_id: NodeId(2),
-        process: 2,
-        member: |_: &str| Some(NodeId(1)),
+        own_process_number: 2,
+        member_id_of: |_: &str| Some(NodeId(1)),
         is_clone: &|_, _| false,
         log: LogMembers::default(),
     };
-    let admitted = handshake::admit(stream, &tls, listener).await;
+    let admitted = handshake::admit(stream, &tls, context).await;
     match admitted.expect("let in") {
         handshake::Admitted::Member { connection, .. } => connection,
         handshake::Admitted::Joiner(..) => panic!("no member"),

@@ -1,23 +1,25 @@
 //! Starts a Raft election when the leader's heartbeats stop, and answers the pre-votes of other candidates.
 //!
-//! After each heartbeat, a follower grants its leader a *lease*, during which it votes for nobody else. When the lease
-//! and a random election timeout have passed, it holds a pre-vote, and then the election.
+//! An election is due in one of two ways:
 //!
-//! openraft's election timeout is also the lease without which a leader refuses writes
-//! (`ensure_writable_leader_handler` in `core/raft_core.rs`, 0.10.2), and it is fixed at the start. A time that suits a
-//! LAN would therefore stop a leader whose quorum is far away. So openraft gets long election timers, and this module
-//! acts on the short ones ([`Timers`]).
+//! - **The leader is silent.** After each heartbeat, a follower grants its leader a *lease*, during which it votes for
+//!   nobody else. When the lease and then a random election timeout have passed, the follower campaigns.
+//! - **The leader is dead,** that is, its process is known to have ended. Nobody waits for the lease then. The
+//!   survivors campaign in the order of their ids, [`STAGGER`] apart, and mark their requests as a transfer of
+//!   leadership (Raft dissertation §4.2.3), which voters grant despite a lease. If the leader was not dead after all,
+//!   that costs an election.
 //!
-//! When the leader's process is known to be dead, nobody waits for its lease. The requests for votes are then marked as a
-//! transfer of leadership (Raft dissertation §4.2.3). If the leader was not dead after all, that costs an election.
+//! A campaign is a pre-vote and then the election. Two measures keep two candidates from splitting the vote:
+//!
+//! - A node that grants a pre-vote to a better candidate during its own pre-vote gives up (`concessions`).
+//! - A node whose own election is under way grants no pre-vote (`candidacy`).
 //!
 //! None of this bears on safety. An election is an ordinary one, which only a node with an up-to-date log wins, and
 //! reads rely on no lease, so a replaced leader confirms none.
 //!
-//! # Rules
-//! - **Late answers count.** A late answer to a heartbeat or a vote still counts, and the answer to a heartbeat does
-//!   not wait for the disk. Otherwise a node that is 60 ms away would look healthy but never complete a quorum. And a
-//!   large copy through a slow router would cost the leader its quorum, which stops the applications.
+//! openraft's own election timer is set so long that it does not fire first. Its timeout is fixed at the start, and a
+//! leader whose quorum takes longer than that to answer refuses writes (`ensure_writable_leader_handler` in
+//! `core/raft_core.rs`, 0.10.2). So a timeout that suits a LAN would stop a leader whose quorum is far away.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -73,9 +75,10 @@ pub struct Elections {
     links: Arc<dyn Links>,
     log: Log,
     /// Says whether this node may vote at all. It may not while it recovers a lost log.
+    // RENAME joining -> participation
     joining: Arc<Joining>,
     /// In a two-node cluster: casts the vote of the third voter, the witness, while this node has borrowed it.
-    proxy: Arc<Proxy>,
+    witness_proxy: Arc<Proxy>,
     /// Whether this node must not campaign yet, because it has just started. [`Self::release`] ends that.
     is_held: AtomicBool,
     /// How many pre-votes this node has granted to better candidates, which have a longer log or a lower id. If this grows
@@ -95,7 +98,7 @@ impl Elections {
         links: &Arc<dyn Links>,
         log: &Log,
         joining: &Arc<Joining>,
-        proxy: &Arc<Proxy>,
+        witness_proxy: &Arc<Proxy>,
         is_held: bool,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -105,7 +108,7 @@ impl Elections {
             links: Arc::clone(links),
             log: log.clone(),
             joining: Arc::clone(joining),
-            proxy: Arc::clone(proxy),
+            witness_proxy: Arc::clone(witness_proxy),
             is_held: AtomicBool::new(is_held),
             concessions: AtomicU64::new(0),
             candidacy: RwLock::default(),
@@ -131,8 +134,9 @@ impl Elections {
     /// counts as alive again if a message from it arrives more than a lease after the news of its death.
     fn since_leader_died(&self, view: &CoreState) -> Option<Duration> {
         let (leader, learned_at) = (*self.dead_leader.borrow())?;
-        // The subtraction gives the time from the news to the leader's last message.
-        let is_back = learned_at.elapsed().saturating_sub(view.silence()) >= self.lease(view);
+        let since_news = learned_at.elapsed();
+        let last_message_after_news = since_news.saturating_sub(view.silence());
+        let is_back = last_message_after_news >= self.lease(view);
         (view.follows(leader) && !is_back).then(|| learned_at.elapsed())
     }
 
@@ -144,7 +148,7 @@ impl Elections {
             tokio::select! {
                 biased;
                 // This node has borrowed the witness's vote, so it can win without the other node.
-                () = self.proxy.next_start() => {}
+                () = self.witness_proxy.next_loan() => {}
                 _ = dead_leader.changed() => {}
                 attempt = self.campaign_when_due(&raft) => if attempt.is_err() { return },
             }
@@ -177,16 +181,14 @@ impl Elections {
             } else if silence < lease && since_death.is_none() {
                 lease.saturating_sub(silence)
             } else {
-                // The lease is over, or the leader is dead. `rank` counts the other voters with a lower id, apart from the
-                // old leader, which campaign first after its death. The loop also opens a stream to each voter.
-                let mut rank = 0;
-                let voters = view.quorum(None).voters().into_iter().map(|voter| voter.0);
-                for voter in voters.filter(|voter| ![self.id, view.vote.node].contains(voter)) {
-                    self.spare_streams.prepare(voter);
-                    rank += u32::from(voter < self.id);
+                // The lease is over, or the leader is dead, so an election is likely.
+                let other_voters = self.voters_besides_leader(&view);
+                for voter in &other_voters {
+                    self.spare_streams.prepare(*voter);
                 }
+                let lower_ids = other_voters.iter().filter(|voter| **voter < self.id).count();
                 match since_death {
-                    Some(since) => (STAGGER * rank).saturating_sub(since),
+                    Some(since) => (STAGGER * lower_ids as u32).saturating_sub(since),
                     None => (lease + election_timeout).saturating_sub(silence),
                 }
             };
@@ -203,11 +205,17 @@ impl Elections {
         }
     }
 
+    /// The ids of the voting nodes, apart from this one and the one for which it has voted last.
+    fn voters_besides_leader(&self, view: &CoreState) -> Vec<u64> {
+        let ids = view.voting_nodes().into_iter().map(|voter| voter.0);
+        ids.filter(|id| ![self.id, view.vote.node].contains(id)).collect()
+    }
+
     /// Holds a pre-vote and, if that allows it, an election. Returns when the attempt is decided, or when the voters
     /// have had time to answer.
     async fn campaign(&self, raft: &Raft, view: &CoreState) -> Result<(), RaftError> {
         let began = Instant::now();
-        let concessions = self.concessions.load(Ordering::Relaxed);
+        let concessions_before = self.concessions.load(Ordering::Relaxed);
         let is_leader_dead = self.since_leader_died(view).is_some();
         let pre_vote = self.pre_vote(view, is_leader_dead).await;
         let after_pre_vote = CoreState::read(raft).await?;
@@ -217,7 +225,8 @@ impl Elections {
             // entries may be read after the news of its death.
             PreVote::Won => after_pre_vote.last_contact == view.last_contact || is_still_dead,
             PreVote::Refused => false,
-            // This election will fail, but only a new term keeps this node from reporting a dead node as its leader.
+            // The election cannot be won. It is held all the same, because it begins a term without a leader. Until
+            // then, this node would go on reporting the dead node as its leader.
             PreVote::NoQuorum => is_still_dead,
         };
         if !is_due {
@@ -226,15 +235,17 @@ impl Elections {
         let _candidacy = self.candidacy.write().await;
         // Two nodes that ask within one round trip would split the vote. So this node gives up if it has granted a
         // pre-vote to a better candidate meanwhile.
-        if self.concessions.load(Ordering::Relaxed) != concessions {
+        if self.concessions.load(Ordering::Relaxed) != concessions_before {
             return Ok(());
         }
         self.start_election(raft, after_pre_vote.vote).await?;
         if pre_vote == PreVote::Won {
             let mut server = raft.server_metrics();
             let decided = server.wait_until(|now| now.state != ServerState::Candidate);
-            // The voters need a round trip and a sync each, which is what this node has needed since `began`.
-            let _ = timeout(began.elapsed() * 2, decided).await;
+            // So far, this attempt has taken one round trip and one sync. The voters' answers take the same again, so
+            // twice that time is ample.
+            let round_trip_and_sync = began.elapsed();
+            let _ = timeout(round_trip_and_sync * 2, decided).await;
         }
         Ok(())
     }
@@ -242,7 +253,7 @@ impl Elections {
     /// Whether this node is a voter that could campaign. A single voter need not, because openraft elects it without a
     /// timer.
     fn may_campaign(&self, view: &CoreState) -> bool {
-        let voters = view.quorum(None).voters();
+        let voters = view.voting_nodes();
         !view.is_leader
             && voters.contains(&NodeId(self.id))
             && voters.len() > 1
@@ -259,7 +270,8 @@ impl Elections {
             let call = PreVoteCall::call(&*self.links, voter, &request, ANSWER_TIMEOUT);
             Some((voter, call.await.ok()?.granted))
         };
-        let quorum = view.quorum(self.proxy.voter());
+        // The witness is never asked. If this node has borrowed its vote, that counts towards the quorum already.
+        let quorum = view.quorum(self.witness_proxy.voter());
         let mut agreed = BTreeSet::from([NodeId(self.id)]);
         let mut answers: FuturesUnordered<_> =
             quorum.voters().difference(&agreed).copied().map(ask).collect();
@@ -285,26 +297,26 @@ impl Elections {
         if self.joining.may_elect(request.last).is_ok() { PreVote::Won } else { PreVote::Refused }
     }
 
-    /// Makes openraft begin a new term after that of the vote `last`. Returns when this node has stored its vote.
-    async fn start_election(&self, raft: &Raft, last: WireVote) -> Result<(), RaftError> {
-        let started = if last.committed {
-            // A committed vote means that this node follows a leader, for which openraft's own long lease still runs. Only
-            // a transfer of leadership ends that lease early, so this node sends one to itself.
-            let request = TransferLeaderRequest::new(last.vote(), self.id, None);
+    /// Makes openraft begin a new term after that of `last_vote`. Returns when this node has stored its new vote.
+    async fn start_election(&self, raft: &Raft, last_vote: WireVote) -> Result<(), RaftError> {
+        let started = if last_vote.committed {
+            // A committed vote means that this node follows a leader, and openraft's own long timer then still forbids an
+            // election. Only a transfer of leadership overrides that, so this node sends one to itself.
+            let request = TransferLeaderRequest::new(last_vote.vote(), self.id, None);
             raft.handle_transfer_leader(request).await.map(drop)
         } else {
             raft.trigger().elect(false).await
         };
         started.map_err(|error| RaftError::Stopped(error.to_string()))?;
         let mut server = raft.server_metrics();
-        let stored = server.wait_until(|now| now.vote.leader_id.term > last.term);
+        let stored = server.wait_until(|now| now.vote.leader_id.term > last_vote.term);
         // The next attempt follows in any case.
         let _ = timeout(ANSWER_TIMEOUT, stored).await;
         Ok(())
     }
 
-    /// Answers another node's pre-vote. It is granted if this node has no leader, is not campaigning, and its log is
-    /// not ahead of the candidate's.
+    /// Answers another node's pre-vote. It is granted if this node has no leader or the request says that the leader is
+    /// dead, this node is not campaigning, and its `last` log entry is not ahead of the candidate's.
     pub async fn answer_pre_vote(
         &self,
         raft: &Raft,

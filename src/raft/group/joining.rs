@@ -1,51 +1,28 @@
-//! Decides when a node may vote and accept entries, and brings in a node that begins without a log.
+//! Decides whether this node may vote and accept entries. The network code asks [`Participation`] for each request.
 //!
-//! A voter that has lost its directory does not know which entries it acknowledged and for whom it voted. If it took
-//! part at once, its vote could elect a node that lacks committed entries. So the [`Joiner`] task recovers first, as in
-//! Viewstamped Replication Revisited §4.3:
+//! Normally it may do both. There are two exceptions, which [`Phase`] tracks:
 //!
-//! 1. It asks the other nodes for their [`JoinStatus`]. As many full members as make a majority must answer, so that
-//!    one of them knows the highest term in which this node can have voted. Until then this node takes no entries, and
-//!    afterwards none of a lower term.
-//! 2. It takes entries, or a snapshot, until it has applied everything that was committed when it asked.
-//! 3. Only then does it vote, campaign and take over leadership.
-//!
-//! There is a shortcut for a new group. If all nodes answer, and none has more than the first entry of a group, this
-//! node is a full member at once. Answers from a majority are not enough, because this node and a silent one may have
-//! committed entries together. The shortcut is not taken if this node knows that its cluster was created before. All
-//! nodes have then lost their log, and only an operator can decide.
-//!
-//! [`Joining`] has the present phase, which the network code checks for each request. A file named `joining` in the Raft
-//! directory, written before anything else, says that the node has not caught up yet.
+//! - A node that begins without a log has forgotten its votes and acknowledgements. It is *joining* until the `joiner`
+//!   task has caught up with the others. A file named `joining` in the Raft directory, written before anything else,
+//!   remembers that across restarts.
+//! - A node whose committed entries contradict its leader's log has *halted* for good.
 //!
 //! # Rules
 //! - **A known commit is never voted away.** A process that has heard of a commit helps to elect no candidate that
 //!   lacks it, not even itself. Otherwise, while the only intact node restarts, a lagging node and one that was restored
 //!   from an old copy could elect a leader and lose the commit. Waiting would have lost nothing.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
 
-use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch::Receiver;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
 
-use super::members::bootstrap;
-use crate::endpoints::{JoiningCall, ReadIndexCall};
-use crate::links::{LinkError, Links};
+use crate::links::LinkError;
 use crate::log::Log;
-use crate::state_machine::Raft;
-use crate::types::Members;
+use litefs_py_base::EntryId;
 use litefs_py_base::durable::sync_directory;
-use litefs_py_base::{EntryId, NodeId, QuorumSet, panics};
-use litefs_py_mesh::Call;
 use litefs_py_store::off_worker;
 
 const MARK_FILE: &str = "joining";
@@ -53,7 +30,7 @@ const MARK_FILE: &str = "joining";
 /// What a node tells a joining node about itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinStatus {
-    /// Whether the node is not a full member itself.
+    /// Whether the node is joining too, or has halted.
     pub joining: bool,
     /// The highest term that it knows of, including those of its own votes.
     pub term: u64,
@@ -82,6 +59,7 @@ enum Phase {
 }
 
 /// Says whether this node may vote and accept entries.
+// RENAME Joining -> Participation
 pub struct Joining {
     /// The path of the file `joining`.
     mark: PathBuf,
@@ -103,6 +81,7 @@ impl Joining {
         Ok(Self { mark, phase: Mutex::new(phase), known_commit: Mutex::default() })
     }
 
+    // RENAME is_member -> is_full_member
     pub fn is_member(&self) -> bool {
         *self.phase.lock() == Phase::Member
     }
@@ -164,6 +143,7 @@ impl Joining {
     }
 
     /// From now on this node is a full member.
+    // RENAME joined -> become_full_member
     pub fn joined(&self) -> io::Result<()> {
         off_worker(|| {
             fs::remove_file(&self.mark)?;
@@ -192,173 +172,6 @@ pub fn halted() -> LinkError {
     LinkError::new("this node has halted, because its history differs from the leader's")
 }
 
-/// The delay before the other nodes are asked again.
-const RETRY_DELAY: Duration = Duration::from_millis(50);
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The other nodes have this long to answer, before a log message says why this one waits.
-const FIRST_REMINDER_DELAY: Duration = Duration::from_secs(2);
-const REMINDER_INTERVAL: Duration = Duration::from_mins(1);
-
-/// The next step, given the answers of the other nodes.
-#[derive(Debug, PartialEq, Eq)]
-enum JoinStep {
-    /// Too few nodes have answered to decide.
-    Wait,
-    /// The whole group is new.
-    New,
-    /// The nodes that answer are new, but the others may have a log.
-    Incomplete,
-    /// The group is not new, but no node that answers has its log.
-    Lost,
-    /// Take entries of leaders from this term on.
-    Follow { from_term: u64 },
-}
-
-/// The task that takes a node without a log through the steps of joining.
-pub struct Joiner {
-    pub joining: Arc<Joining>,
-    pub raft: Raft,
-    pub log: Log,
-    pub links: Arc<dyn Links>,
-    pub id: NodeId,
-    /// The other members, according to the configuration.
-    pub peers: Vec<NodeId>,
-    /// Whether the cluster was created before, so that it cannot be new.
-    pub founded: bool,
-    /// The members with which to found the group, if it turns out to be new.
-    pub bootstrap: Option<Members>,
-    pub applied: Receiver<Option<EntryId>>,
-}
-
-impl Joiner {
-    /// Joins in a task of its own. `on_fatal` stops the process if the disk fails.
-    pub fn start(self, on_fatal: Arc<dyn Fn(String) + Send + Sync>) -> JoinHandle<()> {
-        tokio::spawn(async move {
-            if let Err(error) = panics::watch_task(self.join()).await {
-                on_fatal(format!("cannot join the Raft group: {error}"));
-            }
-        })
-    }
-
-    /// Returns when this node is a member.
-    async fn join(mut self) -> io::Result<()> {
-        tracing::info!("this node has no log: asking the other nodes for theirs");
-        let mut reminder_due = Instant::now() + FIRST_REMINDER_DELAY;
-        // Step 1: ask until the answers allow a decision. `new` says whether the whole group is new.
-        let new = loop {
-            let statuses = self.ask().await;
-            let own = self.joining.join_status(&self.log);
-            let is_reminder_due = Instant::now() >= reminder_due;
-            match next_step(own, &statuses, self.peers.len() + 1, self.founded) {
-                JoinStep::New => break true,
-                JoinStep::Follow { from_term } => {
-                    self.joining.follow(from_term);
-                    break false;
-                }
-                JoinStep::Lost if is_reminder_due => {
-                    reminder_due = Instant::now() + REMINDER_INTERVAL;
-                    tracing::error!(
-                        "this cluster was created before, but no member that answers has \
-                         its log: start a member that has it, or continue with one member \
-                         alone (litefs-py recover); to begin a new cluster, use litefs-py \
-                         init --replace"
-                    );
-                }
-                JoinStep::Incomplete if is_reminder_due => {
-                    reminder_due = Instant::now() + REMINDER_INTERVAL;
-                    let silent = self.peers.iter().filter(|peer| !statuses.contains_key(peer));
-                    let silent: Vec<u64> = silent.map(|peer| peer.0).collect();
-                    tracing::warn!(
-                        ?silent,
-                        "a new cluster begins only when all members answer, because a silent one \
-                         may have data; start them"
-                    );
-                }
-                JoinStep::Wait | JoinStep::Lost | JoinStep::Incomplete => {}
-            }
-            sleep(RETRY_DELAY).await;
-        };
-        if !new {
-            tracing::info!("joining the group: this node will vote once it has caught up");
-            // Step 2, which takes two rounds. Until its first entries arrive here, the leader may still count the
-            // acknowledgements that this node gave before it lost its log, and commit entries with them. After the first
-            // round it no longer does, so the second round covers all entries that were committed in that way.
-            self.catch_up().await;
-            self.catch_up().await;
-        }
-        // Step 3: vote and campaign from now on.
-        self.joining.joined()?;
-        self.raft.runtime_config().elect(true);
-        if new && let Some(members) = self.bootstrap.take() {
-            let begun = bootstrap(&self.raft, members).await;
-            begun.map_err(|error| io::Error::other(error.to_string()))?;
-        }
-        tracing::info!(new, "this node is a full member now");
-        Ok(())
-    }
-
-    /// Returns the status of every other node that answers.
-    async fn ask(&self) -> BTreeMap<NodeId, JoinStatus> {
-        let asked = self.peers.iter().map(|peer| async move {
-            Some((*peer, JoiningCall::call(&*self.links, *peer, &(), CALL_TIMEOUT).await.ok()?))
-        });
-        futures::future::join_all(asked).await.into_iter().flatten().collect()
-    }
-
-    /// Returns when this node has applied everything that was committed at some time after the
-    /// call.
-    async fn catch_up(&mut self) {
-        loop {
-            if let Some(index) = self.read_index().await {
-                let reached = self.applied.wait_for(|id| id.is_some_and(|id| id.index >= index));
-                // If the entries do not arrive in time, the leader may be gone, and the next one is asked.
-                if timeout(CALL_TIMEOUT, reached).await.is_ok_and(|done| done.is_ok()) {
-                    return;
-                }
-            }
-            sleep(RETRY_DELAY).await;
-        }
-    }
-
-    /// Asks the leader for its read index, or returns `None` if no other node answers as the leader.
-    async fn read_index(&self) -> Option<u64> {
-        let leader = self.raft.metrics().borrow_watched().current_leader?;
-        if leader == self.id.0 {
-            return None;
-        }
-        let entry = ReadIndexCall::call(&*self.links, NodeId(leader), &(), CALL_TIMEOUT).await;
-        Some(entry.ok()?.index)
-    }
-}
-
-/// Decides the next step from this node's status and the answers of the others, in a group of so many `members`.
-fn next_step(
-    own: JoinStatus,
-    others: &BTreeMap<NodeId, JoinStatus>,
-    members: usize,
-    founded: bool,
-) -> JoinStep {
-    let majority = QuorumSet::size(members);
-    let answers = others.len() + 1;
-    if own.is_new() && others.values().all(JoinStatus::is_new) {
-        if founded {
-            return if answers >= majority { JoinStep::Lost } else { JoinStep::Wait };
-        }
-        return if answers == members { JoinStep::New } else { JoinStep::Incomplete };
-    }
-    // Only full members count, because a node that is joining may have forgotten its votes too.
-    let full_members = others.values().filter(|join_status| !join_status.joining);
-    let count = full_members.clone().count();
-    let term = full_members.map(|join_status| join_status.term).fold(own.term, u64::max);
-    // In a group of two, only one other node can answer.
-    if count >= majority.min(members - 1)
-        && others.values().any(|join_status| !join_status.is_new())
-    {
-        return JoinStep::Follow { from_term: term };
-    }
-    JoinStep::Wait
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -380,55 +193,5 @@ mod tests {
         joining.joined().unwrap();
         assert!(joining.may_vote().is_ok() && joining.may_append(0).is_ok());
         assert!(Joining::open(directory.path(), false, false).unwrap().is_member());
-    }
-
-    const NEW: JoinStatus = JoinStatus { joining: true, term: 0, last: None };
-
-    fn has(term: u64, index: u64) -> JoinStatus {
-        JoinStatus { joining: false, term, last: Some(EntryId { term, index }) }
-    }
-
-    fn replies(statuses: &[JoinStatus]) -> BTreeMap<NodeId, JoinStatus> {
-        (2..).map(NodeId).zip(statuses.iter().copied()).collect()
-    }
-
-    #[test]
-    fn a_new_group_needs_all_members() {
-        let begun = JoinStatus { last: Some(EntryId::default()), ..NEW };
-        assert_eq!(next_step(NEW, &replies(&[NEW, begun]), 3, false), JoinStep::New);
-        // This node has lost its disk, and the one that answers has been down from the first second.
-        for answers in [&[NEW][..], &[JoinStatus { joining: false, ..begun }], &[]] {
-            assert_eq!(next_step(NEW, &replies(answers), 3, false), JoinStep::Incomplete);
-        }
-        assert_eq!(next_step(NEW, &replies(&[NEW; 3]), 5, false), JoinStep::Incomplete);
-        assert_eq!(next_step(NEW, &replies(&[NEW]), 3, true), JoinStep::Lost);
-        // All have lost their disks, so founding again would begin a second history.
-        assert_eq!(next_step(NEW, &replies(&[NEW, NEW]), 3, true), JoinStep::Lost);
-        assert_eq!(
-            next_step(NEW, &replies(&[has(7, 50), has(7, 50)]), 3, true),
-            JoinStep::Follow { from_term: 7 }
-        );
-    }
-
-    /// One of the others has entries, so this one may have had them too, and must catch up before it votes.
-    #[test]
-    fn a_node_without_a_log_needs_answers_from_a_majority_of_full_members() {
-        assert_eq!(
-            next_step(NEW, &replies(&[has(7, 50)]), 3, false),
-            JoinStep::Wait,
-            "the other may know more"
-        );
-        assert_eq!(
-            next_step(NEW, &replies(&[has(7, 50), NEW]), 3, false),
-            JoinStep::Wait,
-            "it forgot, too"
-        );
-        let both = replies(&[has(7, 50), has(9, 3)]);
-        assert_eq!(next_step(NEW, &both, 3, false), JoinStep::Follow { from_term: 9 });
-        assert_eq!(next_step(NEW, &replies(&[has(7, 50), has(7, 50)]), 5, false), JoinStep::Wait);
-        assert_eq!(
-            next_step(NEW, &replies(&[has(2, 9)]), 2, false),
-            JoinStep::Follow { from_term: 2 }
-        );
     }
 }

@@ -5,6 +5,9 @@
 //! clock. It does so for each *barrier*, which waits until a node is up to date, and for each renewal of a *grant*,
 //! which is a node's right to run an application.
 //!
+//! In a two-node cluster, the leader may have borrowed the vote of the *witness*, a third voter without data. The other
+//! node can then be elected only with this node's own vote, so the leader need not ask it.
+//!
 //! openraft's `ReadPolicy::ReadIndex` is not enough. It treats each answer to an append request as the answer to a
 //! heartbeat (`handle_response_stream` in `replication/mod.rs`, 0.10.2). But this crate's network layer makes up some of
 //! those answers on the leader, from what the follower has said earlier (`network/shortcut.rs`).
@@ -27,7 +30,7 @@ use parking_lot::Mutex;
 
 use super::view::CoreState;
 use crate::RaftError;
-use crate::endpoints::AppendCall;
+use crate::endpoints::HeartbeatCall;
 use crate::links::Links;
 use crate::state_machine::Raft;
 use crate::types::entry_id;
@@ -41,8 +44,8 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The outcome of the last heartbeat to one voter.
 #[derive(Default)]
 struct Probe {
-    /// The number of reads that had begun when the heartbeat was sent. It is fresh enough for the reads up to this number.
-    reads: u64,
+    /// The heartbeat is fresh enough for the reads up to this number, which had begun when it was sent.
+    covers_reads_up_to: u64,
     /// The leadership that the voter has acknowledged, if any.
     acknowledged: Option<WireVote>,
 }
@@ -52,29 +55,26 @@ struct Probe {
 pub struct ReadIndex {
     own_id: NodeId,
     links: Arc<dyn Links>,
-    /// The number of reads that have begun.
-    reads: AtomicU64,
+    reads_begun: AtomicU64,
     /// The last heartbeat to each voter. Its lock is held while a heartbeat is in flight.
     probes: Mutex<BTreeMap<u64, Arc<tokio::sync::Mutex<Probe>>>>,
 }
 
 impl ReadIndex {
     pub fn new(own_id: NodeId, links: Arc<dyn Links>) -> Self {
-        Self { own_id, links, reads: AtomicU64::new(0), probes: Mutex::default() }
+        Self { own_id, links, reads_begun: AtomicU64::new(0), probes: Mutex::default() }
     }
 
     /// Returns the read index, or fails unless a quorum confirms that this node leads.
-    pub async fn read(&self, raft: &Raft, proxy: &Proxy) -> Result<EntryId, RaftError> {
+    pub async fn read(&self, raft: &Raft, witness_proxy: &Proxy) -> Result<EntryId, RaftError> {
         let index = unconfirmed_index(raft).await?;
         // In openraft, a committed vote identifies a leader in its term.
         let vote = WireVote { term: index.term, node: self.own_id.0, committed: true };
         let mut server = raft.server_metrics();
-        // In a two-node cluster, this node may have borrowed the vote of a third voter, the witness. No other leader can
-        // then be elected without this node's vote, so it need not ask the other node.
-        let borrowed = proxy.voter();
+        let borrowed_vote = witness_proxy.voter();
         let view = CoreState::read(raft).await?;
         // The borrowed vote counts only if this node is still the leader of that term.
-        let quorum = view.quorum(if view.vote == vote { borrowed } else { None });
+        let quorum = view.quorum(if view.vote == vote { borrowed_vote } else { None });
         tokio::select! {
             biased;
             confirmed = self.confirm(vote, &quorum) => confirmed.map(|()| index),
@@ -84,7 +84,7 @@ impl ReadIndex {
 
     /// Waits until a quorum has acknowledged `vote` in answer to heartbeats that were sent after this call.
     async fn confirm(&self, vote: WireVote, quorum: &QuorumSet) -> Result<(), RaftError> {
-        let read_number = self.reads.fetch_add(1, Ordering::SeqCst) + 1;
+        let read_number = self.reads_begun.fetch_add(1, Ordering::SeqCst) + 1;
         let mut agreed = BTreeSet::from([self.own_id]);
         let mut answers: FuturesUnordered<_> = quorum
             .voters()
@@ -105,14 +105,14 @@ impl ReadIndex {
         let probe = Arc::clone(self.probes.lock().entry(voter).or_default());
         let mut probe = probe.lock_owned().await;
         // If the last heartbeat was sent before this read began, a new one is needed. Otherwise its answer is reused.
-        if probe.reads < read_number {
+        if probe.covers_reads_up_to < read_number {
             cov_mark::hit!(read_needs_a_new_heartbeat);
             let links = Arc::clone(&self.links);
-            let reads = self.reads.load(Ordering::SeqCst);
+            let covers_reads_up_to = self.reads_begun.load(Ordering::SeqCst);
             // The task holds the lock until the voter answers, even if the other voters have confirmed the read by then.
             let sent = tokio::spawn(async move {
                 let acknowledged = acknowledges(&*links, voter, vote).await.then_some(vote);
-                *probe = Probe { reads, acknowledged };
+                *probe = Probe { covers_reads_up_to, acknowledged };
                 probe
             });
             probe = sent.await.ok()?;
@@ -125,12 +125,14 @@ impl ReadIndex {
 async fn acknowledges(links: &dyn Links, voter: u64, vote: WireVote) -> bool {
     let heartbeat =
         WireAppend { vote, previous: None, commit: None, entries: Vec::new(), quiet: false };
-    let answer = AppendCall::call(links, NodeId(voter), &heartbeat, HEARTBEAT_TIMEOUT).await;
+    let answer = HeartbeatCall::call(links, NodeId(voter), &heartbeat, HEARTBEAT_TIMEOUT).await;
     matches!(answer, Ok(WireAppended::Success))
 }
 
-/// The commit index, or the first entry of this leader's term if that is later. This fails on a leader that has not heard
-/// from a quorum lately, so its reads send no heartbeats that would keep the others from an election.
+/// The commit index, or the first entry of this leader's term if that is later.
+///
+/// openraft refuses this on a leader that has not heard from a quorum lately. Such a leader therefore sends no
+/// heartbeats for reads, which would renew the followers' leases and delay the election of a successor.
 async fn unconfirmed_index(raft: &Raft) -> Result<EntryId, RaftError> {
     // These options ask openraft only for the index, and leave the confirmation to `ReadIndex::confirm`.
     match raft.get_read_log_id(LinearizerOption::new(None, true)).await {
@@ -195,7 +197,7 @@ mod tests {
         let first = read(&leader, &[&[1, 2]]);
         let (_, held) = calls.recv().await.unwrap();
         let later = [read(&leader, &[&[1, 2]]), read(&leader, &[&[1, 2]])];
-        while leader.reads.load(Ordering::SeqCst) < 3 {
+        while leader.reads_begun.load(Ordering::SeqCst) < 3 {
             tokio::task::yield_now().await;
         }
         held.send(WireAppended::Success).unwrap();

@@ -110,6 +110,7 @@ pub async fn until(
 }
 
 /// Starts the tasks that follow the leader and the members. Returns their two channels, and the tasks.
+// RENAME start -> spawn_publishers
 pub fn start(
     raft: &Raft,
     applied: watch::Receiver<Option<EntryId>>,
@@ -124,6 +125,7 @@ pub fn start(
 }
 
 /// Publishes each change of the leader.
+// RENAME leadership -> publish_leadership
 async fn leadership(
     raft: Raft,
     mut applied: watch::Receiver<Option<EntryId>>,
@@ -161,6 +163,7 @@ async fn leadership(
 }
 
 /// Publishes each change of the members.
+// RENAME membership -> publish_membership
 async fn membership(raft: Raft, members: watch::Sender<Membership>) {
     let mut server = raft.server_metrics();
     loop {

@@ -53,6 +53,11 @@ impl CoreState {
         QuorumSet::joint(sets.map(|set| set.iter().copied().map(NodeId).filter(is_node)))
     }
 
+    /// The voters of all sets, without the witness.
+    pub fn voting_nodes(&self) -> BTreeSet<NodeId> {
+        self.quorum(None).voters()
+    }
+
     /// Whether this node has accepted that node as the leader of the newest term that it knows.
     pub fn follows(&self, node: NodeId) -> bool {
         self.vote.committed && self.vote.node == node.0

@@ -41,6 +41,7 @@ const SAMPLE_ENTRIES: u64 = 48;
 
 /// Both sides of the comparison: it samples this node's log for a leader, and on the leader it checks the followers'
 /// samples.
+// RENAME History -> ForkDetector
 pub struct History {
     log: Log,
     links: Arc<dyn Links>,
@@ -59,18 +60,24 @@ impl History {
         })
     }
 
+    /// Saves the landmarks of this node's own log, and blocks the thread meanwhile. Call this before a purge.
+    pub fn save_landmarks(&self) {
+        let from_leader = Vec::new();
+        self.landmarks.store(from_leader);
+    }
+
     /// On a follower: describes this node's log for the leader.
     pub fn sample(&self) -> Sample {
         // The vote is read after the commit. So `term` is at least the term of the leader that has reported that commit.
         let committed = self.log.known_committed();
         let landmarks = self.landmarks.all().into_iter().rev();
-        let mut marks: Vec<EntryDigest> = landmarks.take(SAMPLE_ENTRIES as usize).collect();
+        let mut digests: Vec<EntryDigest> = landmarks.take(SAMPLE_ENTRIES as usize).collect();
         for last in [committed, self.log.last()].into_iter().flatten() {
             let end = last.index + 1;
-            marks.extend(self.log.digests(end.saturating_sub(SAMPLE_ENTRIES)..end));
+            digests.extend(self.log.digests(end.saturating_sub(SAMPLE_ENTRIES)..end));
         }
         let term = self.log.vote().map_or(0, |vote| vote.term);
-        Sample { term, committed, marks }
+        Sample { term, committed, marks: digests }
     }
 
     /// On the leader with this vote: compares the follower's history with its own. At a fork, it tells the follower to
@@ -79,7 +86,7 @@ impl History {
         let sample = SampleCall::call(&*self.links, follower, &(), CALL_TIMEOUT).await?;
         let Some(index) = self.find_fork(&sample) else { return Ok(()) };
         // A difference proves nothing if this leader has been replaced. It then lacks later entries, and its successor
-        // may have shortened its log.
+        // may have shortened its log. Sending does no harm then, because the follower refuses the old term.
         let is_current =
             sample.term <= vote.term && self.log.vote().is_some_and(|now| now.term == vote.term);
         if !is_current {
@@ -119,7 +126,8 @@ impl History {
         let Some(purged) = self.log.purged().filter(|purged| id.index <= purged.index) else {
             return true;
         };
-        // The entry is purged here. Terms never fall within a log, so its id can still contradict a known one.
+        // The entry is purged here, but its id can still contradict a known one, because terms never decrease along a
+        // log. For example, no log has both entry 5 of term 3 and entry 9 of term 2.
         contradict(id, purged) || landmarks.iter().any(|own| contradict(id, own.id))
     }
 
@@ -132,8 +140,8 @@ impl History {
         theirs.id.term > 0 && own.any(|own| own.id == theirs.id && own.crc != theirs.crc)
     }
 
-    /// On the leader: sends its landmarks to a follower that has installed a snapshot. A follower that misses the call
-    /// notices fewer forks.
+    /// On the leader: sends its landmarks to a follower that has installed a snapshot, and so has never seen the entries
+    /// that they describe. A follower that misses the call notices fewer forks.
     pub async fn share_landmarks(&self, follower: NodeId) {
         let finding = Finding::Landmarks(self.landmarks.all());
         if let Err(error) = FindingCall::call(&*self.links, follower, &finding, CALL_TIMEOUT).await
@@ -161,6 +169,8 @@ pub struct Sample {
     pub term: u64,
     pub committed: Option<EntryId>,
     /// The digests of its newest landmarks, and of the entries before `committed` and before the end of its log.
+    #[serde(rename = "marks")]
+    // RENAME marks -> digests
     pub marks: Vec<EntryDigest>,
 }
 

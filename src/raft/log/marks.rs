@@ -31,26 +31,26 @@ fn known_committed(memory: &Memory) -> Option<EntryId> {
 impl Log {
     /// The last entry that this node knows to be committed.
     pub fn known_committed(&self) -> Option<EntryId> {
-        known_committed(&self.shared.state().memory)
+        known_committed(&self.shared.inner().memory)
     }
 
     /// The digests of those entries of a range that the log has.
     pub fn digests(&self, range: Range<u64>) -> Vec<EntryDigest> {
-        let state = self.shared.state();
+        let state = self.shared.inner();
         let slots = range.filter_map(|index| state.memory.slot(index));
         slots.map(|slot| EntryDigest { id: slot.id, crc: slot.crc }).collect()
     }
 
     /// The indexes at which a term begins.
     pub fn term_starts(&self) -> Vec<u64> {
-        self.shared.state().memory.term_starts()
+        self.shared.inner().memory.term_starts()
     }
 
     /// Returns the first of these entries of a leader that contradicts a committed one, and so must not replace it. A
     /// leader whose `term` is over is not checked: it is refused anyway, and may have entries that were never
     /// committed.
     pub fn find_fork(&self, term: u64, ids: impl IntoIterator<Item = EntryId>) -> Option<EntryId> {
-        let memory = &self.shared.state().memory;
+        let memory = &self.shared.inner().memory;
         let is_over = memory.vote.is_some_and(|vote| term < vote.term);
         if is_over {
             return None;

@@ -124,7 +124,8 @@ impl Memory {
         starts.map(|id| id.index).collect()
     }
 
-    /// Adds the next entry. Returns `false`, and changes nothing, if its index does not follow the last one.
+    /// Adds the next entry. Returns `false`, and changes nothing, if its index does not follow the last one
+    /// that is stored. Without a stored entry, any index is accepted.
     pub fn push(&mut self, slot: Slot, entry: Entry) -> bool {
         if self.slots.back().is_some_and(|last| last.id.index.checked_add(1) != Some(slot.id.index))
         {

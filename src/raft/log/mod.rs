@@ -130,7 +130,7 @@ struct WriteBatch {
 }
 
 /// The mutable state of the log, behind its one lock.
-struct State {
+struct Inner {
     memory: Memory,
     segments: BTreeMap<u64, Segment>,
     queue: VecDeque<QueuedWrite>,
@@ -148,13 +148,13 @@ struct State {
 
 /// What the callers and the writer share.
 struct Shared {
-    state: Mutex<State>,
+    inner: Mutex<Inner>,
     /// Wakes the writer.
     work: Condvar,
     /// The index after the last durable entry, or [`CLOSED`].
     flushed: watch::Sender<u64>,
     /// The state file holds the entries before this index, so that they may be purged.
-    state_next: watch::Sender<u64>,
+    first_unsaved_index: watch::Sender<u64>,
     staged: Arc<dyn StagedFiles>,
     on_fatal: OnFatal,
     config: LogConfig,
@@ -176,327 +176,8 @@ struct WriterHandle {
 
 impl Drop for WriterHandle {
     fn drop(&mut self) {
-        self.shared.state().stop = true;
+        self.shared.inner().stop = true;
         self.shared.work.notify_all();
-    }
-}
-
-impl Log {
-    /// Writes what is still queued, and stops.
-    pub fn close(&self) {
-        self.shared.state().stop = true;
-        self.shared.work.notify_all();
-        let thread = self.owner.thread.lock().take();
-        if let Some(thread) = thread
-            && thread.join().is_err()
-        {
-            tracing::error!("the writer thread of the Raft log panicked");
-        }
-    }
-
-    /// Appends entries. They can be read at once; `done` is called when they are durable.
-    pub fn append(&self, entries: Vec<Entry>, done: Done) -> io::Result<()> {
-        let encoded: Vec<_> = entries
-            .into_iter()
-            .map(|entry| {
-                let wire = WireEntry::from_openraft(&entry);
-                let staged = wire.staged();
-                let body = encode_body(&wire);
-                let crc = crc_fast::crc32_iscsi(&body);
-                (entry, EncodedEntry { id: wire.id, body, crc, staged })
-            })
-            .collect();
-        let mut state = self.shared.usable()?;
-        let mut records = Vec::with_capacity(encoded.len());
-        for (entry, record) in encoded {
-            let slot = Slot {
-                id: record.id,
-                len: record.body.len() as u32,
-                crc: record.crc,
-                location: None,
-                staged: record.staged.map(Box::new),
-            };
-            if !state.memory.push(slot, entry) {
-                return Err(io::Error::other(format!(
-                    "entry {} does not follow the last entry of the log",
-                    record.id.index
-                )));
-            }
-            records.push(record);
-        }
-        state.memory.shrink_cache(self.shared.config.cache);
-        self.shared.enqueue(state, QueuedWrite::Entries { records, done });
-        Ok(())
-    }
-
-    /// Calls `done` when the vote is durable.
-    pub fn save_vote(&self, vote: WireVote, done: Done) -> io::Result<()> {
-        let mut state = self.shared.usable()?;
-        state.memory.vote = Some(vote);
-        self.shared.enqueue(state, QueuedWrite::Vote { vote, done });
-        Ok(())
-    }
-
-    pub fn vote(&self) -> Option<WireVote> {
-        self.shared.state().memory.vote
-    }
-
-    /// Notes how far the log is committed; durable only after [`Self::sync_committed`].
-    pub fn save_committed(&self, committed: Option<EntryId>) -> io::Result<()> {
-        let mut state = self.shared.usable()?;
-        state.memory.committed = committed;
-        state.mark_changed = true;
-        if state.asleep {
-            self.shared.work.notify_all();
-        }
-        Ok(())
-    }
-
-    pub fn committed(&self) -> Option<EntryId> {
-        self.shared.state().memory.committed
-    }
-
-    /// Calls `done` when the committed mark, as it is at this moment, is durable. Databases are written only after that,
-    /// or they could be ahead of what a restart replays.
-    ///
-    /// This also succeeds on a closed log, whose mark is durable already. During a stop, applied entries may still be on
-    /// their way into the databases.
-    pub fn sync_committed(&self, done: Done) -> io::Result<()> {
-        let mut state = self.shared.unfailed()?;
-        if *self.shared.flushed.borrow() == CLOSED {
-            drop(state);
-            done(Ok(()));
-            return Ok(());
-        }
-        state.syncs.push(done);
-        self.shared.work.notify_all();
-        Ok(())
-    }
-
-    /// Writes and syncs the committed mark even if it has not changed, which shows that the disk works.
-    pub async fn probe_disk(&self) -> io::Result<()> {
-        let (sender, synced) = tokio::sync::oneshot::channel();
-        self.shared.usable()?.mark_changed = true;
-        self.sync_committed(Box::new(|result| drop(sender.send(result))))?;
-        synced.await.map_err(io::Error::other)?
-    }
-
-    /// The index after the last entry that is durable on this node.
-    pub fn flushed(&self) -> u64 {
-        *self.shared.flushed.borrow()
-    }
-
-    /// Drops everything after `after`.
-    pub fn truncate_after(&self, after: Option<EntryId>) -> io::Result<()> {
-        let mut state = self.shared.usable()?;
-        state.memory.truncate_after(after);
-        self.shared.flushed.send_replace(state.memory.flushed);
-        self.shared.enqueue(state, QueuedWrite::Truncate { after });
-        Ok(())
-    }
-
-    /// Drops everything up to `upto`: for readers at once, on disk when the state is durable up to
-    /// there ([`Self::state_is_durable`]). Until then nothing that comes later is written or
-    /// acknowledged. Otherwise a crash could leave a log that begins after its state ends.
-    pub fn purge(&self, upto: EntryId) -> io::Result<()> {
-        let mut state = self.shared.usable()?;
-        state.memory.purge(upto);
-        self.shared.enqueue(state, QueuedWrite::Purge { upto });
-        Ok(())
-    }
-
-    /// Notes that the state file and all databases durably hold the effects of the entries up to `index`, so that a
-    /// purge of these loses nothing.
-    pub fn state_is_durable(&self, index: u64) {
-        let next = index.saturating_add(1);
-        self.shared.state_next.send_if_modified(|now| {
-            let has_advanced = next > *now;
-            if has_advanced {
-                *now = next;
-            }
-            has_advanced
-        });
-        // The writer looks at the value and goes to sleep under this lock. Taking it here makes
-        // sure that the writer either sees the new value or is woken.
-        drop(self.shared.state());
-        self.shared.work.notify_all();
-    }
-
-    /// Watches the index after the last entry whose effect the state file holds.
-    pub fn state_durable(&self) -> watch::Receiver<u64> {
-        self.shared.state_next.subscribe()
-    }
-
-    /// Waits until the entry of this index is durable on this node. Only then may it be applied, or a crash could leave
-    /// a database ahead of the log.
-    pub async fn wait_flushed(&self, index: u64) -> io::Result<()> {
-        let mut flushed = self.shared.flushed.subscribe();
-        let next = *flushed.wait_for(|next| *next > index).await.map_err(io::Error::other)?;
-        if next == CLOSED { Err(io::Error::other("the Raft log is closed")) } else { Ok(()) }
-    }
-
-    /// The id of the entry, if the log has it.
-    pub fn id_at(&self, index: u64) -> Option<EntryId> {
-        self.shared.state().memory.slot(index).map(|slot| slot.id)
-    }
-
-    /// The last entry, or the last purged one.
-    pub fn last(&self) -> Option<EntryId> {
-        self.shared.state().memory.last()
-    }
-
-    /// The last entry that was purged, if any.
-    pub fn purged(&self) -> Option<EntryId> {
-        self.shared.state().memory.purged
-    }
-
-    /// The size of all entries in the log and of their staged files, in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.shared.state().memory.bytes()
-    }
-
-    /// Like [`Self::bytes`], for the entries with these indexes.
-    pub fn bytes_in(&self, range: std::ops::Range<u64>) -> u64 {
-        self.shared.state().memory.bytes_in(range)
-    }
-
-    /// The index up to which the log has to be purged so that at most `keep` bytes are left, or `None` if it is small
-    /// enough.
-    pub fn purgeable(&self, keep: u64) -> Option<u64> {
-        self.shared.state().memory.purgeable(keep)
-    }
-
-    /// The hashes of the staged files that entries of the log name, and that therefore must not be removed.
-    pub fn staged(&self) -> HashSet<[u8; 32]> {
-        self.shared.state().memory.staged()
-    }
-
-    pub fn sync_timer(&self) -> &SyncTimer {
-        &self.shared.sync_timer
-    }
-
-    fn read_limit(&self) -> u64 {
-        self.shared.config.read
-    }
-}
-
-impl Shared {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
-    /// Locks the state, unless the log has failed or is closed.
-    fn usable(&self) -> io::Result<MutexGuard<'_, State>> {
-        let state = self.unfailed()?;
-        if state.stop { Err(io::Error::other("the Raft log is closed")) } else { Ok(state) }
-    }
-
-    /// Locks the state, unless the log has failed.
-    fn unfailed(&self) -> io::Result<MutexGuard<'_, State>> {
-        let state = self.state();
-        match &state.failed {
-            Some(why) => Err(io::Error::other(format!("the Raft log has failed before: {why}"))),
-            None => Ok(state),
-        }
-    }
-
-    /// Queues a write, releases the lock, and wakes the writer.
-    fn enqueue(&self, mut state: MutexGuard<'_, State>, work: QueuedWrite) {
-        state.queue.push_back(work);
-        drop(state);
-        self.work.notify_all();
-    }
-
-    /// Waits for the next batch to write. Returns `None` if the log is closed, and nothing is left that could be written.
-    fn next_batch(&self) -> Option<WriteBatch> {
-        let mut state = self.state();
-        let mut mark_delay_passed = false;
-        loop {
-            let state_next = *self.state_next.borrow();
-            let queue = &state.queue;
-            // A purge that is ahead of the state file has to wait, and so has everything behind it in the queue.
-            let is_blocked_purge = |work: &QueuedWrite| matches!(work, QueuedWrite::Purge { upto } if upto.index >= state_next);
-            let writable = queue.iter().position(is_blocked_purge).unwrap_or(queue.len());
-            // A changed mark goes along with any batch. By itself it causes one only after its delay, or at the stop.
-            let mark_due = state.mark_changed && (mark_delay_passed || state.stop);
-            if writable > 0 || !state.syncs.is_empty() || mark_due {
-                let writes = state.queue.drain(..writable).collect();
-                let changed = std::mem::take(&mut state.mark_changed);
-                let mark = changed.then_some(CommittedMark(state.memory.committed));
-                return Some(WriteBatch { writes, mark, syncs: std::mem::take(&mut state.syncs) });
-            }
-            if state.stop {
-                return None;
-            }
-            // Nothing is to be written yet. The writer first waits for `COMMITTED_MARK_DELAY`, so that on a busy log
-            // `save_committed` need not wake it. If that time passes without a changed mark, it sleeps until it is woken.
-            state.asleep = mark_delay_passed && !state.mark_changed;
-            if state.asleep {
-                self.work.wait(&mut state);
-                state.asleep = false;
-                mark_delay_passed = false;
-            } else {
-                mark_delay_passed =
-                    self.work.wait_for(&mut state, COMMITTED_MARK_DELAY).timed_out();
-            }
-        }
-    }
-
-    /// Notes entries that are durable now.
-    fn written(&self, entries: &[(EntryId, RecordLocation)]) {
-        let mut state = self.state();
-        for (id, location) in entries {
-            state.memory.written(*id, *location);
-            if let Some(segment) = state.segments.get_mut(&location.segment) {
-                segment.last_index = segment.last_index.max(Some(id.index));
-            }
-        }
-        state.memory.shrink_cache(self.config.cache);
-        let flushed = state.memory.flushed;
-        self.flushed.send_if_modified(|now| std::mem::replace(now, flushed) != flushed);
-    }
-
-    /// Closes the log once the writer has ended, and releases everyone who still waits for it.
-    fn ended(&self) {
-        let syncs = {
-            let mut state = self.state();
-            state.stop = true;
-            self.flushed.send_replace(CLOSED);
-            std::mem::take(&mut state.syncs)
-        };
-        // After a failure, `fail` has already answered these callers with the error. So any that are left had their
-        // mark written and synced.
-        for done in syncs {
-            done(Ok(()));
-        }
-    }
-
-    /// Fails unless the staged file of an entry exists. The writer checks that before the entry counts as flushed.
-    fn check_staged(&self, staged: &StagedName) -> io::Result<()> {
-        if self.staged.has(staged.sha256, staged.len) {
-            return Ok(());
-        }
-        Err(io::Error::new(io::ErrorKind::NotFound, format!("the staged file {staged} is missing")))
-    }
-
-    /// Marks the log as failed, gives the error to all waiting callers, and tells the process to stop.
-    fn fail(&self, error: &io::Error) {
-        tracing::error!(%error, "writing the Raft log failed; the node must stop");
-        let why = error.to_string();
-        let mut state = self.state();
-        state.failed = Some(why.clone());
-        let queue = std::mem::take(&mut state.queue);
-        let syncs = std::mem::take(&mut state.syncs);
-        drop(state);
-        for work in queue {
-            if let QueuedWrite::Entries { done, .. } | QueuedWrite::Vote { done, .. } = work {
-                done(Err(io::Error::other(why.clone())));
-            }
-        }
-        for done in syncs {
-            done(Err(io::Error::other(why.clone())));
-        }
-        (self.on_fatal)(format!("the Raft log: {why}"));
     }
 }
 
@@ -513,7 +194,7 @@ impl Log {
     ) -> Result<Self, LogError> {
         let io = |what| move |source| LogError::Io { what, source };
         let recovered = recover(&*disk)?;
-        let state = State {
+        let inner = Inner {
             segments: recovered.segments,
             queue: VecDeque::new(),
             mark_changed: false,
@@ -523,14 +204,14 @@ impl Log {
             failed: None,
             memory: recovered.memory,
         };
-        let flushed = watch::Sender::new(state.memory.flushed);
+        let flushed = watch::Sender::new(inner.memory.flushed);
         // What was purged is in the state file, because a purge waits for that.
-        let durable = state.memory.purged.map_or(0, |id| id.index.saturating_add(1));
+        let durable = inner.memory.purged.map_or(0, |id| id.index.saturating_add(1));
         let shared = Arc::new(Shared {
-            state: Mutex::new(state),
+            inner: Mutex::new(inner),
             work: Condvar::new(),
             flushed,
-            state_next: watch::Sender::new(durable),
+            first_unsaved_index: watch::Sender::new(durable),
             staged,
             on_fatal,
             config,
@@ -555,5 +236,326 @@ impl Log {
             thread: Mutex::new(Some(thread)),
         });
         Ok(Self { shared, owner })
+    }
+
+    /// Writes what is still queued, and stops.
+    pub fn close(&self) {
+        self.shared.inner().stop = true;
+        self.shared.work.notify_all();
+        let thread = self.owner.thread.lock().take();
+        if let Some(thread) = thread
+            && thread.join().is_err()
+        {
+            tracing::error!("the writer thread of the Raft log panicked");
+        }
+    }
+
+    /// Appends entries. They can be read at once; `done` is called when they are durable.
+    pub fn append(&self, entries: Vec<Entry>, done: Done) -> io::Result<()> {
+        let encoded: Vec<_> = entries
+            .into_iter()
+            .map(|entry| {
+                let wire = WireEntry::from_openraft(&entry);
+                let staged = wire.staged();
+                let body = encode_body(&wire);
+                let crc = crc_fast::crc32_iscsi(&body);
+                (entry, EncodedEntry { id: wire.id, body, crc, staged })
+            })
+            .collect();
+        let mut inner = self.shared.usable()?;
+        let mut records = Vec::with_capacity(encoded.len());
+        for (entry, record) in encoded {
+            let slot = Slot {
+                id: record.id,
+                len: record.body.len() as u32,
+                crc: record.crc,
+                location: None,
+                staged: record.staged.map(Box::new),
+            };
+            if !inner.memory.push(slot, entry) {
+                return Err(io::Error::other(format!(
+                    "entry {} does not follow the last entry of the log",
+                    record.id.index
+                )));
+            }
+            records.push(record);
+        }
+        inner.memory.shrink_cache(self.shared.config.cache);
+        self.shared.enqueue(inner, QueuedWrite::Entries { records, done });
+        Ok(())
+    }
+
+    /// Calls `done` when the vote is durable.
+    pub fn save_vote(&self, vote: WireVote, done: Done) -> io::Result<()> {
+        let mut inner = self.shared.usable()?;
+        inner.memory.vote = Some(vote);
+        self.shared.enqueue(inner, QueuedWrite::Vote { vote, done });
+        Ok(())
+    }
+
+    pub fn vote(&self) -> Option<WireVote> {
+        self.shared.inner().memory.vote
+    }
+
+    /// Notes how far the log is committed; durable only after [`Self::sync_committed`].
+    pub fn save_committed(&self, committed: Option<EntryId>) -> io::Result<()> {
+        let mut inner = self.shared.usable()?;
+        inner.memory.committed = committed;
+        inner.mark_changed = true;
+        if inner.asleep {
+            self.shared.work.notify_all();
+        }
+        Ok(())
+    }
+
+    pub fn committed(&self) -> Option<EntryId> {
+        self.shared.inner().memory.committed
+    }
+
+    /// Calls `done` when the committed mark, as it is at this moment, is durable. Databases are written only after that,
+    /// or they could be ahead of what a restart replays.
+    ///
+    /// This also succeeds on a closed log, whose mark is durable already. During a stop, applied entries may still be on
+    /// their way into the databases.
+    pub fn sync_committed(&self, done: Done) -> io::Result<()> {
+        let mut inner = self.shared.unfailed()?;
+        if *self.shared.flushed.borrow() == CLOSED {
+            drop(inner);
+            done(Ok(()));
+            return Ok(());
+        }
+        inner.syncs.push(done);
+        self.shared.work.notify_all();
+        Ok(())
+    }
+
+    /// Writes and syncs the committed mark even if it has not changed, which shows that the disk works.
+    pub async fn probe_disk(&self) -> io::Result<()> {
+        let (sender, synced) = tokio::sync::oneshot::channel();
+        self.shared.usable()?.mark_changed = true;
+        self.sync_committed(Box::new(|result| drop(sender.send(result))))?;
+        synced.await.map_err(io::Error::other)?
+    }
+
+    /// The index after the last entry that is durable on this node. Once the log is closed, it is `u64::MAX`, which says
+    /// nothing about any entry. [`Self::wait_flushed`] fails in that case.
+    pub fn flushed(&self) -> u64 {
+        *self.shared.flushed.borrow()
+    }
+
+    /// Drops everything after `after`.
+    pub fn truncate_after(&self, after: Option<EntryId>) -> io::Result<()> {
+        let mut inner = self.shared.usable()?;
+        inner.memory.truncate_after(after);
+        self.shared.flushed.send_replace(inner.memory.flushed);
+        self.shared.enqueue(inner, QueuedWrite::Truncate { after });
+        Ok(())
+    }
+
+    /// Drops everything up to `upto`: for readers at once, on disk when the state is durable up to
+    /// there ([`Self::note_state_file_reaches`]). Until then nothing that comes later is written or
+    /// acknowledged. Otherwise a crash could leave a log that begins after its state ends.
+    pub fn purge(&self, upto: EntryId) -> io::Result<()> {
+        let mut inner = self.shared.usable()?;
+        inner.memory.purge(upto);
+        self.shared.enqueue(inner, QueuedWrite::Purge { upto });
+        Ok(())
+    }
+
+    /// Notes that the state file and all databases durably hold the effects of the entries up to `index`, so that a
+    /// purge of these loses nothing.
+    // RENAME state_is_durable -> note_state_file_reaches
+    pub fn state_is_durable(&self, index: u64) {
+        let next = index.saturating_add(1);
+        self.shared.first_unsaved_index.send_if_modified(|now| {
+            let has_advanced = next > *now;
+            if has_advanced {
+                *now = next;
+            }
+            has_advanced
+        });
+        // The writer looks at the value and goes to sleep under this lock. Taking it here makes
+        // sure that the writer either sees the new value or is woken.
+        drop(self.shared.inner());
+        self.shared.work.notify_all();
+    }
+
+    /// Watches the index after the last entry whose effect the state file holds.
+    // RENAME state_durable -> watch_first_unsaved_index
+    pub fn state_durable(&self) -> watch::Receiver<u64> {
+        self.shared.first_unsaved_index.subscribe()
+    }
+
+    /// Waits until the entry of this index is durable on this node. Only then may it be applied, or a crash could leave
+    /// a database ahead of the log.
+    pub async fn wait_flushed(&self, index: u64) -> io::Result<()> {
+        let mut flushed = self.shared.flushed.subscribe();
+        let next = *flushed.wait_for(|next| *next > index).await.map_err(io::Error::other)?;
+        if next == CLOSED { Err(io::Error::other("the Raft log is closed")) } else { Ok(()) }
+    }
+
+    /// The id of the entry, if the log has it.
+    pub fn id_at(&self, index: u64) -> Option<EntryId> {
+        self.shared.inner().memory.slot(index).map(|slot| slot.id)
+    }
+
+    /// The last entry, or the last purged one.
+    pub fn last(&self) -> Option<EntryId> {
+        self.shared.inner().memory.last()
+    }
+
+    /// The last entry that was purged, if any.
+    pub fn purged(&self) -> Option<EntryId> {
+        self.shared.inner().memory.purged
+    }
+
+    /// The size of all entries in the log and of their staged files, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.shared.inner().memory.bytes()
+    }
+
+    /// Like [`Self::bytes`], for the entries with these indexes.
+    pub fn bytes_in(&self, range: std::ops::Range<u64>) -> u64 {
+        self.shared.inner().memory.bytes_in(range)
+    }
+
+    /// The index up to which the log has to be purged so that at most `keep` bytes are left, or `None` if it is small
+    /// enough.
+    // RENAME purgeable -> purge_index_to_keep
+    pub fn purgeable(&self, keep: u64) -> Option<u64> {
+        self.shared.inner().memory.purgeable(keep)
+    }
+
+    /// The hashes of the staged files that entries of the log name, and that therefore must not be removed.
+    pub fn staged(&self) -> HashSet<[u8; 32]> {
+        self.shared.inner().memory.staged()
+    }
+
+    pub fn sync_timer(&self) -> &SyncTimer {
+        &self.shared.sync_timer
+    }
+
+    fn read_limit(&self) -> u64 {
+        self.shared.config.read
+    }
+}
+
+impl Shared {
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock()
+    }
+
+    /// Takes the lock, unless the log has failed or is closed.
+    fn usable(&self) -> io::Result<MutexGuard<'_, Inner>> {
+        let inner = self.unfailed()?;
+        if inner.stop { Err(io::Error::other("the Raft log is closed")) } else { Ok(inner) }
+    }
+
+    /// Takes the lock, unless the log has failed.
+    fn unfailed(&self) -> io::Result<MutexGuard<'_, Inner>> {
+        let inner = self.inner();
+        match &inner.failed {
+            Some(why) => Err(io::Error::other(format!("the Raft log has failed before: {why}"))),
+            None => Ok(inner),
+        }
+    }
+
+    /// Queues a write, releases the lock, and wakes the writer.
+    fn enqueue(&self, mut inner: MutexGuard<'_, Inner>, work: QueuedWrite) {
+        inner.queue.push_back(work);
+        drop(inner);
+        self.work.notify_all();
+    }
+
+    /// Waits for the next batch to write. Returns `None` if the log is closed, and nothing is left that could be written.
+    fn next_batch(&self) -> Option<WriteBatch> {
+        let mut inner = self.inner();
+        let mut mark_delay_passed = false;
+        loop {
+            let first_unsaved_index = *self.first_unsaved_index.borrow();
+            let queue = &inner.queue;
+            // A purge that is ahead of the state file has to wait, and so has everything behind it in the queue.
+            let is_blocked_purge = |work: &QueuedWrite| matches!(work, QueuedWrite::Purge { upto } if upto.index >= first_unsaved_index);
+            let writable = queue.iter().position(is_blocked_purge).unwrap_or(queue.len());
+            // A changed mark goes along with any batch. By itself it causes one only after its delay, or at the stop.
+            let mark_due = inner.mark_changed && (mark_delay_passed || inner.stop);
+            if writable > 0 || !inner.syncs.is_empty() || mark_due {
+                let writes = inner.queue.drain(..writable).collect();
+                let changed = std::mem::take(&mut inner.mark_changed);
+                let mark = changed.then_some(CommittedMark(inner.memory.committed));
+                return Some(WriteBatch { writes, mark, syncs: std::mem::take(&mut inner.syncs) });
+            }
+            if inner.stop {
+                return None;
+            }
+            // Nothing is to be written yet. The writer first waits for `COMMITTED_MARK_DELAY`, so that on a busy log
+            // `save_committed` need not wake it. If that time passes without a changed mark, it sleeps until it is woken.
+            inner.asleep = mark_delay_passed && !inner.mark_changed;
+            if inner.asleep {
+                self.work.wait(&mut inner);
+                inner.asleep = false;
+                mark_delay_passed = false;
+            } else {
+                mark_delay_passed =
+                    self.work.wait_for(&mut inner, COMMITTED_MARK_DELAY).timed_out();
+            }
+        }
+    }
+
+    /// Notes entries that are durable now.
+    fn written(&self, entries: &[(EntryId, RecordLocation)]) {
+        let mut inner = self.inner();
+        for (id, location) in entries {
+            inner.memory.written(*id, *location);
+            if let Some(segment) = inner.segments.get_mut(&location.segment) {
+                segment.last_index = segment.last_index.max(Some(id.index));
+            }
+        }
+        inner.memory.shrink_cache(self.config.cache);
+        let flushed = inner.memory.flushed;
+        self.flushed.send_if_modified(|now| std::mem::replace(now, flushed) != flushed);
+    }
+
+    /// Closes the log once the writer has ended, and releases everyone who still waits for it.
+    fn ended(&self) {
+        let syncs = {
+            let mut inner = self.inner();
+            inner.stop = true;
+            self.flushed.send_replace(CLOSED);
+            std::mem::take(&mut inner.syncs)
+        };
+        // After a failure, `fail` has already answered these callers with the error. So any that are left had their
+        // mark written and synced.
+        for done in syncs {
+            done(Ok(()));
+        }
+    }
+
+    /// Fails unless the staged file of an entry exists. The writer checks that before the entry counts as flushed.
+    fn check_staged(&self, staged: &StagedName) -> io::Result<()> {
+        if self.staged.has(staged.sha256, staged.len) {
+            return Ok(());
+        }
+        Err(io::Error::new(io::ErrorKind::NotFound, format!("the staged file {staged} is missing")))
+    }
+
+    /// Marks the log as failed, gives the error to all waiting callers, and tells the process to stop.
+    fn fail(&self, error: &io::Error) {
+        tracing::error!(%error, "writing the Raft log failed; the node must stop");
+        let why = error.to_string();
+        let mut inner = self.inner();
+        inner.failed = Some(why.clone());
+        let queue = std::mem::take(&mut inner.queue);
+        let syncs = std::mem::take(&mut inner.syncs);
+        drop(inner);
+        for work in queue {
+            if let QueuedWrite::Entries { done, .. } | QueuedWrite::Vote { done, .. } = work {
+                done(Err(io::Error::other(why.clone())));
+            }
+        }
+        for done in syncs {
+            done(Err(io::Error::other(why.clone())));
+        }
+        (self.on_fatal)(format!("the Raft log: {why}"));
     }
 }

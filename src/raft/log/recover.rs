@@ -12,8 +12,9 @@
 //! sync writes them. So the directory is synced first, and everything that no record proves to be
 //! durable is written and synced again.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
+use std::sync::Arc;
 
 use super::disk::{Disk, DiskFile};
 use super::memory::{Memory, RecordLocation, Slot};
@@ -68,53 +69,36 @@ pub struct ActiveSegment {
     pub end: usize,
 }
 
+fn io_error(what: &'static str) -> impl Fn(io::Error) -> LogError {
+    move |source| LogError::Io { what, source }
+}
+
 /// Reads all segments of a directory, cuts off a torn tail, and makes what is left durable.
 pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
-    let io = |what: &'static str| move |source| LogError::Io { what, source };
-    // Sort the files into segments and spares, and remove those that were still being created.
-    let mut numbers = BTreeMap::new();
-    let mut spares = Vec::new();
-    for (name, len) in disk.list().map_err(io("list the directory"))? {
-        if let Some(number) = parse_name(&name) {
-            numbers.insert(number, len);
-        } else if Spare::is_name(&name) {
-            spares.push(Spare { name, len });
-        } else if name.ends_with(super::segments::UNFINISHED) {
-            disk.remove(&name).map_err(io("remove an unfinished file"))?;
-        }
-    }
+    let Listing { segment_numbers, spares } = list_files(disk)?;
     // Recovery relies on the file names, so they must be durable.
-    disk.sync_directory().map_err(io("sync the directory"))?;
-    // Open the segments, whose numbers must have no gap, and read their headers.
+    disk.sync_directory().map_err(io_error("sync the directory"))?;
+    let mut opened = open_segments(disk, segment_numbers)?.into_iter().peekable();
+
     let mut replay = Replay::default();
     let mut segments = BTreeMap::new();
     let mut active = None;
-    let mut files = Vec::new();
-    let mut next_number = None;
-    for number in numbers.into_keys() {
-        if next_number.is_some_and(|next_number| next_number != number) {
-            let missing = next_number.unwrap_or_default();
-            return Err(LogError::Missing { file: file_name(missing) });
-        }
-        next_number = number.checked_add(1);
-        let file = disk.open(&file_name(number)).map_err(io("open a segment"))?;
-        let header = header(number, &*file)?;
-        files.push((number, file, header));
-    }
-    // Each header has the offset at which the previous segment ends. The end of the last segment is unknown.
-    let ends: Vec<_> =
-        files.iter().skip(1).map(|(.., header)| Some(header.previous_end)).chain([None]).collect();
-    // Replay each segment. Only the last one may end early, with a torn tail.
-    for ((number, file, header), end) in files.into_iter().zip(ends) {
-        let bytes = read(&*file).map_err(io("read a segment"))?;
+    while let Some(OpenedSegment { file, header }) = opened.next() {
+        let SegmentHeader { number, nonce, .. } = header;
+        let bytes = read_all(&*file).map_err(io_error("read a segment"))?;
         let name = file_name(number);
         let mut segment = Segment { file, last_index: None, len: bytes.len() as u64 };
-        let limit = end.map_or(usize::MAX, |end| usize::try_from(end).unwrap_or(usize::MAX));
-        let valid_end = replay.segment(number, &bytes, header.nonce, limit, &mut segment)?;
-        if end.is_none() {
-            check_tail(&name, &bytes, header.nonce, valid_end)?;
-            rewrite(&*segment.file, bytes, replay.proven, valid_end)?;
-            active = Some(ActiveSegment { number, nonce: header.nonce, end: valid_end });
+        // The next header has the offset at which this segment ends. Only the last one may end with a torn tail.
+        let next_header = opened.peek().map(|next| &next.header);
+        let is_last = next_header.is_none();
+        let limit = next_header
+            .map_or(usize::MAX, |next| usize::try_from(next.previous_end).unwrap_or(usize::MAX));
+        let Extent { valid_end, durable_end } =
+            replay.replay_segment(number, &bytes, nonce, limit, &mut segment)?;
+        if is_last {
+            check_tail(&name, &bytes, nonce, valid_end)?;
+            rewrite_tail(&*segment.file, bytes, durable_end, valid_end)?;
+            active = Some(ActiveSegment { number, nonce, end: valid_end });
         } else if valid_end != limit {
             return Err(damaged(&name, valid_end, "the record there cannot be read"));
         }
@@ -124,7 +108,52 @@ pub fn recover(disk: &dyn Disk) -> Result<Recovered, LogError> {
     Ok(Recovered { memory: replay.finish()?, segments, active, spares })
 }
 
-fn read(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
+/// The files of the log's directory.
+#[derive(Default)]
+struct Listing {
+    segment_numbers: BTreeSet<u64>,
+    spares: Vec<Spare>,
+}
+
+/// Sorts the files into segments and spares, and removes those that were still being created.
+fn list_files(disk: &dyn Disk) -> Result<Listing, LogError> {
+    let mut listing = Listing::default();
+    for (name, len) in disk.list().map_err(io_error("list the directory"))? {
+        if let Some(number) = parse_name(&name) {
+            listing.segment_numbers.insert(number);
+        } else if Spare::is_name(&name) {
+            listing.spares.push(Spare { name, len });
+        } else if name.ends_with(super::segments::UNFINISHED) {
+            disk.remove(&name).map_err(io_error("remove an unfinished file"))?;
+        }
+    }
+    Ok(listing)
+}
+
+struct OpenedSegment {
+    file: Arc<dyn DiskFile>,
+    header: SegmentHeader,
+}
+
+/// Opens the segments, whose numbers must have no gap, and reads their headers.
+fn open_segments(disk: &dyn Disk, numbers: BTreeSet<u64>) -> Result<Vec<OpenedSegment>, LogError> {
+    let mut opened = Vec::new();
+    let mut next_number = None;
+    for number in numbers {
+        if let Some(expected) = next_number
+            && expected != number
+        {
+            return Err(LogError::Missing { file: file_name(expected) });
+        }
+        next_number = number.checked_add(1);
+        let file = disk.open(&file_name(number)).map_err(io_error("open a segment"))?;
+        let header = read_header(number, &*file)?;
+        opened.push(OpenedSegment { file, header });
+    }
+    Ok(opened)
+}
+
+fn read_all(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
     let len = usize::try_from(file.len()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; len];
     file.read_exact_at(&mut bytes, 0)?;
@@ -133,7 +162,7 @@ fn read(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
 
 /// Reads the header of a segment. A segment gets its name only after its header is durable, so an unreadable one is
 /// damage.
-fn header(number: u64, file: &dyn DiskFile) -> Result<SegmentHeader, LogError> {
+fn read_header(number: u64, file: &dyn DiskFile) -> Result<SegmentHeader, LogError> {
     let name = file_name(number);
     let mut bytes = [0; SEGMENT_HEADER];
     let read = file.read_exact_at(&mut bytes, 0);
@@ -157,8 +186,8 @@ fn check_tail(name: &str, bytes: &[u8], nonce: u64, end: usize) -> Result<(), Lo
             offset += EMPTY.len() - RECORD_HEADER;
             continue;
         }
-        // A reused file has old database pages here, and many of their words look like the length of a record of
-        // megabytes. The cheap test avoids a CRC over each of those.
+        // A segment may be a recycled file, whose old entries have database pages. Many of their words look like the
+        // length of a record of megabytes. The cheap test avoids a CRC over each of those.
         let record = has_plausible_header(bytes, offset).then(|| read_record(bytes, nonce, offset));
         let Some(record) = record.flatten() else {
             // Records begin at multiples of 8.
@@ -176,20 +205,20 @@ fn check_tail(name: &str, bytes: &[u8], nonce: u64, end: usize) -> Result<(), Lo
     Ok(())
 }
 
-/// Makes the tail of the last segment durable as it was read. `proven` is the offset up to which the segment is known to
-/// be durable, and the valid records stop at `end`. This writes the records between the two again, and zeros after them.
+/// Makes the tail of the last segment durable as it was read. This writes the records from `durable_end` to `valid_end`
+/// again, and zeros after them.
 ///
 /// The zeros erase any records behind the torn one. Otherwise those could become readable again once new records are
 /// written before them.
-fn rewrite(
+fn rewrite_tail(
     file: &dyn DiskFile,
     mut bytes: Vec<u8>,
-    proven: usize,
-    end: usize,
+    durable_end: usize,
+    valid_end: usize,
 ) -> Result<(), LogError> {
     let io = |source| LogError::Io { what: "rewrite the tail of a segment", source };
-    bytes.get_mut(end..).unwrap_or_default().fill(0);
-    let from = proven.min(end);
+    bytes.get_mut(valid_end..).unwrap_or_default().fill(0);
+    let from = durable_end.min(valid_end);
     file.write_all_at(bytes.get(from..).unwrap_or_default(), from as u64).map_err(io)?;
     file.sync().map_err(io)
 }
@@ -207,12 +236,18 @@ enum RecordError {
     OutOfOrder { index: u64 },
 }
 
+/// How far the records of one segment go.
+struct Extent {
+    /// The offset after the last record that was replayed.
+    valid_end: usize,
+    /// The offset up to which the segment is known to be durable: the header always is, and records tell how far the
+    /// segment was synced when they were written.
+    durable_end: usize,
+}
+
 /// Replays the records, one after the other.
 #[derive(Default)]
 struct Replay {
-    /// The offset up to which the last segment is known to be durable: the header always is, and
-    /// records tell how far the segment was synced when they were written.
-    proven: usize,
     /// The ids and locations of the entries so far.
     slots: VecDeque<Slot>,
     vote: Option<WireVote>,
@@ -221,23 +256,22 @@ struct Replay {
 }
 
 impl Replay {
-    /// Replays the records of a segment up to `limit`, or up to the first unreadable one. Returns
-    /// the offset where it stopped.
-    fn segment(
+    /// Replays the records of a segment up to `limit`, or up to the first unreadable one.
+    fn replay_segment(
         &mut self,
         number: u64,
         bytes: &[u8],
         nonce: u64,
         limit: usize,
         segment: &mut Segment,
-    ) -> Result<usize, LogError> {
+    ) -> Result<Extent, LogError> {
         let mut offset = SEGMENT_HEADER;
-        self.proven = offset;
+        let mut durable_end = SEGMENT_HEADER;
         while offset < limit {
             let Some(record) = read_record(bytes, nonce, offset) else { break };
-            self.proven = self.proven.max(record.synced as usize);
+            durable_end = durable_end.max(record.synced as usize);
             let location = RecordLocation { segment: number, offset: offset as u32 };
-            self.record(&record, location)
+            self.replay_record(&record, location)
                 .map_err(|error| damaged(&file_name(number), offset, &error.to_string()))?;
             if record.kind == RecordKind::Entry {
                 segment.last_index =
@@ -245,11 +279,10 @@ impl Replay {
             }
             offset = record.end;
         }
-        Ok(offset)
+        Ok(Extent { valid_end: offset, durable_end })
     }
 
-    /// Replays one record.
-    fn record(
+    fn replay_record(
         &mut self,
         record: &RaftLogRecord<'_>,
         location: RecordLocation,

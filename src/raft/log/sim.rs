@@ -12,12 +12,13 @@ use super::disk::{Disk, DiskFile};
 
 /// Which of the bytes that were written but not synced survive a crash.
 #[derive(Debug, Clone, Copy)]
+// RENAME Tear -> Survives
 pub enum Tear {
     /// All are lost.
     Nothing,
     /// All are kept.
     Everything,
-    /// This many are kept, in the order in which they were written.
+    /// This many are kept: file by file in the order of their creation, and within a file in the order of the writes.
     Bytes(usize),
     /// Each sector of 64 bytes is kept or lost at random, with this seed.
     Sectors(u64),

@@ -61,6 +61,7 @@ impl fmt::Display for StagedName {
 pub trait StagedFiles: Send + Sync + 'static {
     /// Whether the file exists with this length, and is durable. The call counts as a use of the file, so that the file
     /// is not removed before the caller has put its entry into the log.
+    // RENAME has -> confirm_and_retain
     fn has(&self, sha256: [u8; 32], len: u64) -> bool;
     /// Opens a file for reading.
     ///
@@ -164,6 +165,7 @@ impl StagedDirectory {
 
     /// Sets how long unreferenced files are kept. The default is ten minutes.
     #[must_use]
+    // RENAME keeping -> with_retention
     pub fn keeping(mut self, retention: Duration) -> Self {
         self.retention = retention;
         self

@@ -125,7 +125,7 @@ impl Log {
         // Find the entries under the lock. The handle of each file is cloned here, because a purge may remove the
         // segment once the lock is released.
         let sources: Vec<_> = {
-            let state = self.shared.state();
+            let state = self.shared.inner();
             let found = state.memory.find(range, limit).into_iter();
             found
                 .map(|found| match found {

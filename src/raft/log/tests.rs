@@ -477,7 +477,7 @@ fn reads_are_bounded_and_reach_the_disk() {
     for part in entries.chunks(50) {
         assert!(wait(|done| log.append(part.to_vec(), done)));
     }
-    assert!(log.shared.state().memory.find(0..1, 1).iter().all(|f| matches!(f, Found::OnDisk(..))));
+    assert!(log.shared.inner().memory.find(0..1, 1).iter().all(|f| matches!(f, Found::OnDisk(..))));
     for log in [log.clone(), {
         log.close();
         open()

@@ -82,11 +82,11 @@ impl Writer {
         active: Option<ActiveSegment>,
     ) -> io::Result<Writer> {
         let carried = {
-            let memory = &shared.state().memory;
+            let memory = &shared.inner().memory;
             CarriedState { vote: memory.vote, committed: memory.committed, purged: memory.purged }
         };
         let current = if let Some(active) = active {
-            let segment = shared.state().segments.get(&active.number).map(|segment| {
+            let segment = shared.inner().segments.get(&active.number).map(|segment| {
                 (Arc::clone(&segment.file), usize::try_from(segment.len).unwrap_or(usize::MAX))
             });
             let (file, len) =
@@ -260,7 +260,7 @@ impl Writer {
     fn retire_segments(&self, purged: EntryId) -> io::Result<()> {
         let mut retired = Vec::new();
         {
-            let mut state = self.shared.state();
+            let mut state = self.shared.inner();
             while let Some(oldest) = state.segments.first_entry() {
                 let last = oldest.get().last_index;
                 if *oldest.key() == self.current.number
@@ -296,7 +296,7 @@ fn begin_segment(
     disk.rename(&spare.name, &file_name(number))?;
     disk.sync_directory()?;
     let segment = Segment { file: Arc::clone(&file), last_index: None, len: spare.len };
-    shared.state().segments.insert(number, segment);
+    shared.inner().segments.insert(number, segment);
     Ok(CurrentSegment {
         number,
         nonce,

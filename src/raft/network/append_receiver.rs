@@ -3,10 +3,12 @@
 //! Several requests are in flight at once. They are handed to openraft in order, and answered in order. The leader marks
 //! a request as *quiet* if it has nothing but a new commit index. Such a request gets no answer.
 //!
-//! Two things happen before openraft gets a request:
-//! - The request is checked for a *fork*. A leader that was restored from an older copy may send entries that contradict
-//!   those which this node knows to be committed. This node then halts, and keeps its log as it is.
-//! - The *staged files* that the entries refer to are fetched from the leader. A staged file has the pages of a
+//! Three things happen before openraft gets a request:
+//! - It is checked for a *fork*: entries that contradict those which this node knows to be committed, as a leader that
+//!   was restored from an older copy may send. This node then halts, and keeps its log as it is.
+//! - It is checked for a *conflict*: its previous entry does not match this node's log, which is normal after a change
+//!   of the leader. The conflict is reported to the leader without letting openraft truncate the log.
+//! - The *staged files* that its entries refer to are fetched from the leader. A staged file has the pages of a
 //!   transaction that is too large for an entry.
 
 use std::future::ready;
@@ -16,11 +18,14 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
+use openraft::raft::AppendEntriesRequest;
 use tokio::time::interval;
 
 use super::append_sender::{AppendReply, REQUESTS_IN_FLIGHT_MAX};
 use super::server::Services;
 use crate::links::{LinkError, Stream};
+use crate::state_machine::Raft;
+use crate::types::Types;
 use crate::wire::{WireAppend, WireAppended, decode, encode};
 
 /// While a staged file is fetched, the follower says so this often.
@@ -50,14 +55,14 @@ impl AppendReceiver<'_> {
             FuturesOrdered::new();
         // Whether a pending request may have entries that openraft has not put into the log yet. `conflicts_with_log`
         // would then judge by an outdated log, so it is skipped.
-        let mut may_log_lag = false;
+        let mut has_pending_entries = false;
         loop {
             tokio::select! {
                 biased;
                 // openraft has finished the oldest pending request.
                 Some((quiet, answer)) = pending.next(), if !pending.is_empty() => {
                     if pending.is_empty() {
-                        may_log_lag = false;
+                        has_pending_entries = false;
                     }
                     match answer? {
                         answer if !quiet => send(&mut stream, &AppendReply::Appended(answer)).await?,
@@ -77,27 +82,19 @@ impl AppendReceiver<'_> {
                     self.check_leader_and_fork(from, &append)?;
                     self.services.note_committed(append.commit);
 
-                    // A conflicting request is emptied, so that openraft sees the leader's vote but truncates nothing.
-                    // If openraft accepts the vote, its success is replaced by a conflict below.
-                    let conflicts = !may_log_lag && self.conflicts_with_log(&append);
+                    let conflicts = !has_pending_entries && self.conflicts_with_log(&append);
                     if conflicts {
+                        // openraft is to see the leader's vote, but to truncate nothing.
                         append = WireAppend { previous: None, commit: None, entries: Vec::new(), ..append };
                     }
-                    may_log_lag |= !append.entries.is_empty();
+                    has_pending_entries |= !append.entries.is_empty();
 
                     self.fetch_staged(from, &append, &mut stream).await?;
 
                     let quiet = append.quiet;
                     let request = append.request().map_err(|error| link_error(&error))?;
-                    let mut appending: BoxFuture<'_, _> = Box::pin(async move {
-                        // The outer result fails if openraft has stopped, and the inner one if it refuses the request.
-                        let answer = match raft.append_entries(request).await {
-                            Ok(Ok(_)) if conflicts => Ok(WireAppended::Conflict),
-                            Ok(result) => Ok(WireAppended::from_openraft(&result)),
-                            Err(error) => Err(LinkError::new(error.to_string())),
-                        };
-                        (quiet, answer)
-                    });
+                    let mut appending: BoxFuture<'_, _> =
+                        Box::pin(async move { (quiet, submit(raft, request, conflicts).await) });
                     // The first poll hands the request to openraft. Polling here keeps the requests in order.
                     match futures::poll!(&mut appending) {
                         Poll::Ready(done) => pending.push_back(Box::pin(ready(done))),
@@ -154,6 +151,21 @@ impl AppendReceiver<'_> {
                 _ = due.tick() => send(stream, &AppendReply::KeepAlive).await?,
             }
         }
+    }
+}
+
+/// Hands a request to openraft, and returns the answer for the leader. If the request was emptied because it
+/// `conflicts`, and openraft accepts its vote, the answer is that conflict.
+async fn submit(
+    raft: &Raft,
+    request: AppendEntriesRequest<Types>,
+    conflicts: bool,
+) -> Result<WireAppended, LinkError> {
+    // The outer result fails if openraft has stopped, and the inner one if it refuses the request.
+    match raft.append_entries(request).await {
+        Ok(Ok(_)) if conflicts => Ok(WireAppended::Conflict),
+        Ok(result) => Ok(WireAppended::from_openraft(&result)),
+        Err(error) => Err(LinkError::new(error.to_string())),
     }
 }
 

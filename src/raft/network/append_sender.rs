@@ -1,19 +1,20 @@
-//! The leader's side of replication: sends openraft's append requests over one stream to a follower.
+//! The leader's side of replication: sends openraft's append requests to one follower, and yields the answers.
 //!
-//! Each call of openraft's `stream_append` is a [`Session`], and the stream is kept from one session to the next.
-//! Several requests are in flight at once, and the answers come in the same order. A follower that first has to fetch
-//! the separate file of a large transaction sends keep-alives meanwhile. If it is silent, the stream is given up.
+//! Each call of openraft's `stream_append` is a [`Session`]. It uses one *link*, a two-way [`Stream`] of frames, which
+//! is kept from one session to the next. Several requests are in flight at once, and the answers come in the same
+//! order. A follower that first has to fetch the separate file of a large transaction sends keep-alives meanwhile. If
+//! it is silent, the link is given up.
 //!
 //! After each commit, the leader sends a *commit notice*: a request without entries that has the new commit index. The
 //! answer would tell nothing new about the follower's log. So the request is marked as *quiet*, which means that the
 //! follower does not answer, and openraft gets no result for it.
 //!
-//! Two helpers sit between openraft and the stream:
-//! - On a new stream, openraft searches for the end of the follower's log by bisection, with requests called *probes*.
-//!   That takes many round trips. So [`prime_shortcut`] first asks the follower about a few recent entries, and the
-//!   [`ProbeShortcut`] then answers, without sending them, the probes whose entries the follower is known to have.
-//! - While entries come in quick succession, the [`FollowerPace`] delays requests by a few milliseconds, so that the
-//!   follower gets them in batches.
+//! Two helpers sit between openraft and the link:
+//! - The [`ProbeShortcut`] knows which entries the follower had when the link was opened. For a moment after that, it
+//!   answers requests that have only such entries itself, or removes those entries from a request.
+//! - The [`FollowerPace`] batches while entries come in quick succession, in two ways. It *pauses* the reading of
+//!   openraft's requests, so that entries accumulate. And it *withholds* a commit notice, which the session takes back
+//!   and sends when it is due. Both last a few milliseconds.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -28,11 +29,10 @@ use openraft::raft::{AppendEntriesRequest, AppendResult};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
-use super::pace::{FollowerPace, Pacer};
+use super::client::Network;
+use super::pace::FollowerPace;
 use super::shortcut::ProbeShortcut;
-use crate::history::History;
 use crate::links::{LinkError, Stream};
-use crate::spare_streams::SpareStreams;
 use crate::types::{LogId, Types};
 use crate::wire::{WireAppend, WireAppended, WireVote, decode, encode, rpc_error};
 use litefs_py_base::NodeId;
@@ -57,6 +57,14 @@ pub enum AppendReply {
 /// follower.
 type RequestOutcome = Result<AppendResult<Types>, RPCError<Types>>;
 
+/// What ends a call of [`Session::send_until_answer`].
+enum Progress {
+    /// The follower, or the shortcut in its place, has accepted or refused the oldest request.
+    Answer(AppendResult<Types>),
+    /// openraft has no more requests, and all are answered.
+    Finished,
+}
+
 /// A request that has not been answered yet.
 struct InFlightRequest {
     /// The entry before the first one of the request.
@@ -68,10 +76,10 @@ struct InFlightRequest {
 
 /// Sends one sequence of openraft's requests to a follower, and yields the answers.
 struct Session<'s, S> {
-    /// Where the stream is kept for the next session, if this one ends cleanly.
-    idle_stream: &'s mut Option<Stream>,
-    /// The stream, or `None` once the session is over.
-    stream: Option<Stream>,
+    /// Where the link is kept for the next session, if this one ends cleanly.
+    idle_link: &'s mut Option<Stream>,
+    /// The link, or `None` once the session is over.
+    link: Option<Stream>,
     shortcut: &'s mut ProbeShortcut,
     /// The requests of openraft, or `None` after the last one.
     input: Option<S>,
@@ -89,45 +97,35 @@ struct Session<'s, S> {
 
 /// Starts a session that sends the requests of `input` to node `to`. The result yields the answers, in the same order.
 ///
-/// If there is no `idle_stream` from an earlier session, this opens one. Before it sends entries over a new stream, it
-/// lets `history` compare the two logs, which can differ in committed entries if a machine was restored from a copy.
+/// If there is no `idle_link` from an earlier session, this opens one.
 pub async fn session<'s, S>(
-    streams: &SpareStreams,
-    history: &History,
-    pacer: &Arc<Pacer>,
+    network: &Network,
     to: u64,
-    idle_stream: &'s mut Option<Stream>,
+    idle_link: &'s mut Option<Stream>,
     shortcut: &'s mut ProbeShortcut,
-    input: S,
+    mut input: S,
 ) -> Result<BoxStream<'s, RequestOutcome>, RPCError<Types>>
 where
     S: futures::Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
 {
-    let mut input = input;
-    let (stream, first) = if let Some(stream) = idle_stream.take() {
-        (stream, None)
+    let (link, first) = if let Some(link) = idle_link.take() {
+        (link, None)
     } else {
         // The first request is taken from `input` for its vote and its entries. The session still sends it, below.
         let Some(first) = input.next().await else { return Ok(futures::stream::empty().boxed()) };
-        let mut stream = streams.open(to).await.map_err(|error| rpc_error(&error))?;
-        // Priming the shortcut changes nothing on the follower, so it need not wait for the comparison, and both share
-        // one round trip.
-        let comparison = history.compare(NodeId(to), WireVote::from_openraft(&first.vote));
-        let prepared =
-            futures::future::try_join(comparison, prime_shortcut(&mut stream, shortcut, &first));
-        prepared.await.map_err(|error| rpc_error(&error))?;
-        (stream, Some(first))
+        let link = open_link(network, to, shortcut, &first).await;
+        (link.map_err(|error| rpc_error(&error))?, Some(first))
     };
     let session = Session {
-        idle_stream,
-        stream: Some(stream),
+        idle_link,
+        link: Some(link),
         shortcut,
         input: Some(futures::stream::iter(first).chain(input)),
         in_flight: VecDeque::new(),
         bytes_in_flight: 0,
         last_received: Instant::now(),
         last_acknowledged: None,
-        pace: FollowerPace::new(Arc::clone(pacer), to),
+        pace: FollowerPace::new(Arc::clone(&network.pacer), to),
         timer: Box::pin(sleep_until(Instant::now() + SILENCE_MAX)),
     };
     Ok(unfold(session, |mut session| async move {
@@ -137,26 +135,44 @@ where
     .boxed())
 }
 
-/// Asks the follower whether it has the shortcut's `candidates`, which are some of the last entries of the leader's log.
-/// Each question is an append request without entries that names the candidate as its previous entry. The shortcut notes
-/// the newest candidate that the follower has, so that the entries up to there need not be sent.
+/// Opens a link to node `to`, and primes the shortcut. Fails if the two logs differ in committed entries, as they can
+/// if a machine was restored from a copy.
+async fn open_link(
+    network: &Network,
+    to: u64,
+    shortcut: &mut ProbeShortcut,
+    first: &AppendEntriesRequest<Types>,
+) -> Result<Stream, LinkError> {
+    let mut link = network.spare_streams.open(to).await?;
+    // Priming changes nothing on the follower, so it need not wait for the comparison, and both share one round trip.
+    let compare_logs = network.history.compare(NodeId(to), WireVote::from_openraft(&first.vote));
+    futures::future::try_join(compare_logs, prime_shortcut(&mut link, shortcut, first)).await?;
+    Ok(link)
+}
+
+/// Asks the follower whether it has the shortcut's `candidates`, a few recent entries that the shortcut has picked from
+/// the leader's log. Each question is an append request without entries that names the candidate as its previous entry.
 async fn prime_shortcut(
-    stream: &mut Stream,
+    link: &mut Stream,
     shortcut: &mut ProbeShortcut,
     first: &AppendEntriesRequest<Types>,
 ) -> Result<(), LinkError> {
-    // Nothing is asked unless the first request has at least two entries, and nothing about entries before those.
-    let [oldest, _, ..] = first.entries.as_slice() else { return Ok(()) };
+    // A request with a single entry is as cheap as these questions, so they would save nothing.
+    if first.entries.len() < 2 {
+        return Ok(());
+    }
     let vote = WireVote::from_openraft(&first.vote);
+    // A candidate before the request's entries could not shorten it.
+    let first_index = first.entries[0].log_id.index;
     let mut candidates = shortcut.candidates.clone();
-    candidates.retain(|candidate| candidate.index >= oldest.log_id.index);
+    candidates.retain(|candidate| candidate.index >= first_index);
     for previous in candidates.iter().copied().map(Some) {
         let request =
             WireAppend { vote, previous, commit: None, entries: Vec::new(), quiet: false };
-        stream.sender.send(encode(&request)).await?;
+        link.sender.send(encode(&request)).await?;
     }
     for candidate in candidates {
-        let frame = timeout(SILENCE_MAX, stream.receiver.receive()).await.map_err(|_| silent())?;
+        let frame = timeout(SILENCE_MAX, link.receiver.receive()).await.map_err(|_| silent())?;
         if let AppendReply::Appended(WireAppended::Success) = decode_reply(frame?)? {
             shortcut.note_acknowledged(candidate, Instant::now());
         }
@@ -180,62 +196,50 @@ where
     S: futures::Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
 {
     /// Returns the outcome of the next request, or `None` when the session is over. The session goes on only if this
-    /// puts the stream back into `self.stream`.
+    /// puts the link back into `self.link`.
     async fn next_outcome(&mut self) -> Option<RequestOutcome> {
-        let mut stream = self.stream.take()?;
-        match self.send_until_answer(&mut stream).await {
-            // All requests are answered, so the next session can use the stream.
-            Ok(None) => {
-                *self.idle_stream = Some(stream);
+        let mut link = self.link.take()?;
+        match self.send_until_answer(&mut link).await {
+            Ok(Progress::Finished) => {
+                *self.idle_link = Some(link);
                 None
             }
-            Ok(Some(answer)) => {
-                // A refusal ends the session. The stream can then be used again only if no further answer is on its way.
+            Ok(Progress::Answer(answer)) => {
+                // A refusal ends the session. The link can then be used again only if no further answer is on its way.
                 let is_accepted = answer.is_ok();
                 if is_accepted {
-                    self.stream = Some(stream);
+                    self.link = Some(link);
                 } else if self.in_flight.is_empty() {
-                    *self.idle_stream = Some(stream);
+                    *self.idle_link = Some(link);
                 }
                 Some(Ok(answer))
             }
-            // The stream is dropped: the fate of the requests in flight is unknown.
+            // The link is dropped: the fate of the requests in flight is unknown.
             Err(error) => Some(Err(rpc_error(&error))),
         }
     }
 
-    /// Sends requests until there is an answer for openraft. Returns `None` when all requests are sent and answered.
-    async fn send_until_answer(
-        &mut self,
-        stream: &mut Stream,
-    ) -> Result<Option<AppendResult<Types>>, LinkError> {
-        loop {
-            if self.input.is_none() && self.in_flight.is_empty() {
-                return Ok(None);
-            }
+    /// Sends requests until there is an answer for openraft, or nothing is left to do.
+    async fn send_until_answer(&mut self, link: &mut Stream) -> Result<Progress, LinkError> {
+        while self.input.is_some() || !self.in_flight.is_empty() {
             let now = Instant::now();
+            self.send_withheld_notice_if_due(link, now).await?;
 
-            // Send the commit notice that the pace has delayed, if it is due. It can be quiet, because the pace delays
-            // notices only after the follower has acknowledged entries in this session.
-            if let Some(notice) = self.pace.take_commit_notice(now) {
-                let quiet = true;
-                self.send(stream, &notice, quiet).await?;
-            }
-
-            // Set the timer for the end of the pace's pause, the next delayed notice, and the follower's timeout.
             let pause_ends = self.pace.pause_ends(now);
+            let notice_due = self.pace.commit_notice_deadline(now);
             let answer_deadline = self.in_flight.front().map(|_| self.last_received + SILENCE_MAX);
-            self.wake_by([pause_ends, self.pace.commit_notice_deadline(now), answer_deadline], now);
+            self.wake_by([pause_ends, notice_due, answer_deadline], now);
 
             let may_send = pause_ends.is_none()
                 && self.in_flight.len() < REQUESTS_IN_FLIGHT_MAX
                 && self.bytes_in_flight < BYTES_IN_FLIGHT_MAX;
             tokio::select! {
                 biased;
-                frame = stream.receiver.receive() => {
+                frame = link.receiver.receive() => {
                     self.last_received = Instant::now();
-                    if let Some(result) = self.handle_reply(decode_reply(frame?)?)? {
-                        return Ok(Some(result));
+                    match decode_reply(frame?)? {
+                        AppendReply::Appended(answer) => return self.match_answer(answer).map(Progress::Answer),
+                        AppendReply::KeepAlive => {}
                     }
                 }
                 request = next_request(&mut self.input), if may_send && self.input.is_some() => {
@@ -243,12 +247,12 @@ where
                         self.input = None;
                         continue;
                     };
-                    // The shortcut answers a probe itself, or else removes the entries that the follower has from it.
-                    if let Some(last_entry) = self.shortcut.answer(&mut request, Instant::now()) {
-                        let success = Ok(Some(last_entry));
-                        return Ok(Some(success));
+                    // The shortcut ends with the first request that it does not answer, so it overtakes none in flight.
+                    if let Some(last_entry) = self.shortcut.answer_or_trim(&mut request, Instant::now()) {
+                        let accepted = Ok(Some(last_entry));
+                        return Ok(Progress::Answer(accepted));
                     }
-                    self.send_paced(stream, request).await?;
+                    self.send_paced(link, request).await?;
                 }
                 // The pace has changed its deadlines, so they are computed again.
                 () = self.pace.woken() => {}
@@ -259,6 +263,18 @@ where
                 }
             }
         }
+        Ok(Progress::Finished)
+    }
+
+    async fn send_withheld_notice_if_due(
+        &mut self,
+        link: &mut Stream,
+        now: Instant,
+    ) -> Result<(), LinkError> {
+        let Some(notice) = self.pace.take_commit_notice(now) else { return Ok(()) };
+        // The pace withholds notices only after the follower has acknowledged entries in this session.
+        let quiet = true;
+        self.send(link, &notice, quiet).await
     }
 
     /// Makes the timer fire no later than the earliest of these deadlines.
@@ -269,10 +285,10 @@ where
         }
     }
 
-    /// Sends a request of openraft, unless the pace holds it back.
+    /// Sends a request of openraft. If it is a commit notice, the pace may withhold it. Entries are always sent.
     async fn send_paced(
         &mut self,
-        stream: &mut Stream,
+        link: &mut Stream,
         request: AppendEntriesRequest<Types>,
     ) -> Result<(), LinkError> {
         let Some(request) = self.pace.pace_request(request, Instant::now()) else { return Ok(()) };
@@ -281,19 +297,19 @@ where
         let has_previous =
             request.prev_log_id.is_some() && request.prev_log_id == self.last_acknowledged;
         let quiet = request.entries.is_empty() && has_previous;
-        self.send(stream, &request, quiet).await
+        self.send(link, &request, quiet).await
     }
 
     /// Sends a request, and adds it to those in flight unless it is quiet.
     async fn send(
         &mut self,
-        stream: &mut Stream,
+        link: &mut Stream,
         request: &AppendEntriesRequest<Types>,
         quiet: bool,
     ) -> Result<(), LinkError> {
         let frame = encode(&WireAppend { quiet, ..WireAppend::from_openraft(request) });
         if quiet {
-            return stream.sender.send(frame).await;
+            return link.sender.send(frame).await;
         }
         if self.in_flight.is_empty() {
             // The follower owed no answer so far, so its timeout begins here.
@@ -303,15 +319,11 @@ where
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
         self.in_flight.push_back(InFlightRequest { previous, last, bytes: frame.len() });
-        stream.sender.send(frame).await
+        link.sender.send(frame).await
     }
 
-    /// Matches an answer with the oldest request in flight, and returns its result. A keep-alive returns `None`.
-    fn handle_reply(
-        &mut self,
-        reply: AppendReply,
-    ) -> Result<Option<AppendResult<Types>>, LinkError> {
-        let AppendReply::Appended(appended) = reply else { return Ok(None) };
+    /// Matches an answer with the oldest request in flight, and returns its result.
+    fn match_answer(&mut self, appended: WireAppended) -> Result<AppendResult<Types>, LinkError> {
         let sent = self
             .in_flight
             .pop_front()
@@ -322,7 +334,7 @@ where
         if let Some(entry) = self.last_acknowledged {
             self.pace.note_acknowledged(entry.index);
         }
-        Ok(Some(result))
+        Ok(result)
     }
 }
 

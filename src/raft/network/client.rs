@@ -10,12 +10,15 @@
 //!   entries or a snapshot. If the logs contradict each other, that call makes the follower halt, and fails.
 //! - The node may vote a second time in one term, so that the term has two leaders ([`Client::end_disputed_term`]).
 //! - The node may be told of a vote for itself, in a term in which it no longer knows that it was a candidate
-//!   ([`PeerVotes`]).
+//!   ([`VoteCorrector`]).
 //!
 //! # Rules
 //! - **A disputed term ends.** A leader steps down when a follower knows another leader of its term, and a node skips a
 //!   term in which it has forgotten its own candidacy. Otherwise a node that has followed the first leader of a term
 //!   refuses the second leader of that term forever.
+//! - **Late answers count.** A late answer to a heartbeat or a vote still counts, and the answer to a heartbeat does
+//!   not wait for the disk. Otherwise a node that is 60 ms away would look healthy but never complete a quorum. And a
+//!   large copy through a slow router would cost the leader its quorum, which stops the applications.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -30,7 +33,7 @@ use openraft::network::{
     Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
@@ -38,8 +41,9 @@ use openraft::type_config::alias::SnapshotOf;
 use super::append_sender;
 use super::pace::Pacer;
 use super::shortcut::ProbeShortcut;
+use super::vote_corrector::VoteCorrector;
 use crate::compaction::Pins;
-use crate::endpoints::{AppendCall, PreVoteCall, TransferCall, VoteCall};
+use crate::endpoints::{HeartbeatCall, LeadershipTransferCall, PreVoteCall, VoteCall};
 use crate::group::joining::Joining;
 use crate::history::History;
 use crate::links::{LinkError, Links, Stream};
@@ -49,8 +53,7 @@ use crate::spare_streams::SpareStreams;
 use crate::transfer_progress::DatabaseTransfers;
 use crate::types::{Member, Types, Vote, entry_id};
 use crate::wire::{
-    WireAppend, WireAppended, WireTransfer, WireTransferred, WireVote, WireVoteRequest,
-    WireVoteResponse, rpc_error,
+    WireAppend, WireAppended, WireTransfer, WireTransferred, WireVote, WireVoteRequest, rpc_error,
 };
 use crate::witness::Proxy;
 use litefs_py_base::NodeId;
@@ -85,8 +88,9 @@ pub struct Network {
     /// Compares this node's log with a follower's.
     pub history: Arc<History>,
     /// Says whether this node may stand for election.
+    // RENAME joining -> participation
     pub joining: Arc<Joining>,
-    /// Batches the entries for followers on which nobody waits.
+    /// Batches the entries for a follower, as long as no program waits for that follower.
     pub pacer: Arc<Pacer>,
     /// Keeps the entries after a snapshot in the log while that snapshot is being sent.
     pub pins: Arc<Pins>,
@@ -110,11 +114,11 @@ pub struct Client {
     to: u64,
     purpose: ClientPurpose,
     /// Corrects the vote in each answer before openraft sees it.
-    votes: PeerVotes,
+    vote_corrector: VoteCorrector,
     network: Network,
     /// The stream for entries, while it is idle between two calls of `stream_append`.
     stream: Option<Stream>,
-    /// Speeds up the search for the end of the follower's log on a new stream.
+    /// A new leader searches for the end of the follower's log by bisection. This saves most of those round trips.
     shortcut: ProbeShortcut,
     /// The proxy that answers in place of the network, if `to` is the witness.
     proxy: Option<Arc<Proxy>>,
@@ -125,7 +129,7 @@ impl Network {
         Client {
             to,
             purpose,
-            votes: PeerVotes { own_id: self.id.0, peer: to, log: self.log.clone() },
+            vote_corrector: VoteCorrector { own_id: self.id.0, peer: to, log: self.log.clone() },
             network: self.clone(),
             stream: None,
             shortcut: ProbeShortcut::default(),
@@ -148,7 +152,7 @@ impl Client {
             term = own_vote.term,
             "a node knows another leader of this term, so this leader steps down; was a machine restored?"
         );
-        Ok(WireAppended::HigherVote(self.votes.vote_of_next_term(own_vote.term)))
+        Ok(WireAppended::HigherVote(self.vote_corrector.vote_of_next_term(own_vote.term)))
     }
 
     /// Fails if this node must not campaign: it is recovering a lost log, has halted, or lacks a commit that it has
@@ -192,7 +196,7 @@ impl RaftNetworkV2<Types> for Client {
         let heartbeat = WireAppend::from_openraft(&request);
         let timeout = option.hard_ttl() + HEARTBEAT_PATIENCE;
         let answer =
-            AppendCall::call(&*self.network.links, NodeId(self.to), &heartbeat, timeout).await;
+            HeartbeatCall::call(&*self.network.links, NodeId(self.to), &heartbeat, timeout).await;
         let answer = match answer {
             Ok(WireAppended::HigherVote(rival)) if rival.is_rival_of(heartbeat.vote) => {
                 self.end_disputed_term(heartbeat.vote).await
@@ -201,7 +205,9 @@ impl RaftNetworkV2<Types> for Client {
         };
         // The outer result fails if the call has failed, and the inner one if the follower has refused the heartbeat.
         let result = answer.and_then(|answer| answer.result(request.prev_log_id, last));
-        result.map(|result| self.votes.correct_append(result)).map_err(|error| rpc_error(&error))
+        result
+            .map(|result| self.vote_corrector.correct_append(result))
+            .map_err(|error| rpc_error(&error))
     }
 
     /// Sends a series of append requests, and yields their answers in the same order.
@@ -223,17 +229,15 @@ impl RaftNetworkV2<Types> for Client {
         if let Some(proxy) = self.proxy.clone() {
             return Box::pin(std::future::ready(Ok(proxy.acknowledge_all(self.to, input))));
         }
-        let Self { to, votes, network, stream, shortcut, .. } = self;
-        let Network { spare_streams, log, history, pacer, .. } = network;
+        let Self { to, vote_corrector, network, stream, shortcut, .. } = self;
         if stream.is_none() {
             // The session will open a new stream, on which the search for the end of the follower's log starts over.
-            *shortcut = ProbeShortcut::for_log(log);
+            *shortcut = ProbeShortcut::for_log(&network.log);
         }
-        let session =
-            append_sender::session(spare_streams, history, pacer, *to, stream, shortcut, input);
-        Box::pin(
-            async move { Ok(session.await?.map_ok(|result| votes.correct_append(result)).boxed()) },
-        )
+        let session = append_sender::session(network, *to, stream, shortcut, input);
+        Box::pin(async move {
+            Ok(session.await?.map_ok(|result| vote_corrector.correct_append(result)).boxed())
+        })
     }
 
     async fn vote(
@@ -250,7 +254,7 @@ impl RaftNetworkV2<Types> for Client {
             VoteCall::call(&*self.network.links, NodeId(self.to), &request, option.hard_ttl());
         answer
             .await
-            .map(|answer| self.votes.correct_response(answer))
+            .map(|answer| self.vote_corrector.correct_response(answer))
             .map_err(|error| rpc_error(&error))
     }
 
@@ -268,7 +272,7 @@ impl RaftNetworkV2<Types> for Client {
             PreVoteCall::call(&*self.network.links, NodeId(self.to), &request, option.hard_ttl());
         answer
             .await
-            .map(|answer| self.votes.correct_response(answer))
+            .map(|answer| self.vote_corrector.correct_response(answer))
             .map_err(|error| rpc_error(&error))
     }
 
@@ -294,7 +298,7 @@ impl RaftNetworkV2<Types> for Client {
             let peer_vote = send_snapshot(&**links, transfers, self.to, &vote, snapshot).await?;
             if peer_vote == vote {
                 // The follower has accepted this leader. It will never get the entries that the snapshot replaces, but
-                // needs the checksums of some of them (the landmarks) for later comparisons of logs.
+                // needs the *landmarks*, which are checksums of the log up to a few of them, for later comparisons of logs.
                 history.share_landmarks(NodeId(self.to)).await;
             }
             Ok::<_, LinkError>(peer_vote)
@@ -310,7 +314,7 @@ impl RaftNetworkV2<Types> for Client {
         match outcome {
             Ok(peer_vote) => {
                 transfers.note_success(Some(self.to));
-                let peer_vote = self.votes.correct(WireVote::from_openraft(&peer_vote));
+                let peer_vote = self.vote_corrector.correct(WireVote::from_openraft(&peer_vote));
                 Ok(SnapshotResponse::new(peer_vote.vote()))
             }
             Err(error) => {
@@ -346,8 +350,12 @@ impl RaftNetworkV2<Types> for Client {
             to: *request.to_node_id(),
             last: request.last_log_id().map(entry_id),
         };
-        let answer =
-            TransferCall::call(&*self.network.links, NodeId(self.to), &request, option.hard_ttl());
+        let answer = LeadershipTransferCall::call(
+            &*self.network.links,
+            NodeId(self.to),
+            &request,
+            option.hard_ttl(),
+        );
         answer.await.map(WireTransferred::response).map_err(|error| rpc_error(&error))
     }
 
@@ -358,51 +366,5 @@ impl RaftNetworkV2<Types> for Client {
         }
         let longest = *RETRY_DELAYS.last().unwrap_or(&Duration::from_millis(100));
         Some(Backoff::new(RETRY_DELAYS.into_iter().chain(std::iter::repeat(longest))))
-    }
-}
-
-/// Corrects the vote in a peer's answer, if it is for a candidacy that this node has forgotten.
-///
-/// For example, this node was a candidate in term 7, the peer voted for it, and then this node was restored to term 5.
-/// The peer's answers carry the vote "term 7, for this node". openraft would adopt that vote, and go on campaigning or
-/// leading in a term that this node has already used (`update_internal_server_state` in
-/// `engine/handler/vote_handler/mod.rs`, 0.10.2). So openraft is shown a vote of term 8 instead.
-pub struct PeerVotes {
-    pub own_id: u64,
-    pub peer: u64,
-    pub log: Log,
-}
-
-impl PeerVotes {
-    /// Makes up a vote for the peer in the term after `term`. When openraft sees it, this node becomes a follower in
-    /// that term. The vote elects nobody, because a candidate counts only the votes that it has asked for.
-    pub fn vote_of_next_term(&self, term: u64) -> WireVote {
-        WireVote { term: term + 1, node: self.peer, committed: false }
-    }
-
-    /// Returns the peer's vote, or a vote of the next term if the peer's is for a candidacy that this node has
-    /// forgotten.
-    pub fn correct(&self, peer_vote: WireVote) -> WireVote {
-        let is_forgotten = peer_vote.node == self.own_id
-            && self.log.vote().is_some_and(|stored| stored.term < peer_vote.term);
-        if is_forgotten { self.vote_of_next_term(peer_vote.term) } else { peer_vote }
-    }
-
-    /// Applies [`Self::correct`] to the answer to a request for a vote or a pre-vote, if that was refused.
-    pub fn correct_response(&self, mut response: WireVoteResponse) -> VoteResponse<Types> {
-        if !response.granted {
-            response.vote = self.correct(response.vote);
-        }
-        response.response()
-    }
-
-    /// Applies [`Self::correct`] to the answer to an append request, if that was refused because of a higher vote.
-    pub fn correct_append(&self, result: AppendResult<Types>) -> AppendResult<Types> {
-        match result {
-            Err(AppendError::HigherVote(vote)) => {
-                Err(AppendError::HigherVote(self.correct(WireVote::from_openraft(&vote)).vote()))
-            }
-            result => result,
-        }
     }
 }

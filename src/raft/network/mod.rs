@@ -9,8 +9,10 @@
 
 pub mod append_receiver;
 mod append_sender;
+mod bulk_server;
 pub mod client;
 pub mod pace;
 pub mod replication_health;
 pub mod server;
 mod shortcut;
+mod vote_corrector;

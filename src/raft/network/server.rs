@@ -1,4 +1,4 @@
-//! Answers the Raft calls and transfer streams of the other nodes.
+//! Answers the Raft calls of the other nodes, and passes their streams on to `append_receiver` and `bulk_server`.
 //!
 //! The *mesh*, which is the set of TLS connections between the nodes, passes them to the [`RaftHandlers`]. [`Services`]
 //! checks each request, and then hands it to openraft. The checks cover what openraft assumes never happens:
@@ -17,15 +17,14 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
-use openraft::type_config::alias::SnapshotOf;
 
 use super::append_receiver::serve_appends;
 use super::pace::Pacer;
 use super::replication_health::ReplicationHealth;
 use crate::blocking::blocking;
 use crate::endpoints::{
-    AppendCall, FindingCall, JoiningCall, PreVoteCall, ReadIndexCall, SampleCall, TransferCall,
-    VoteCall,
+    FindingCall, HeartbeatCall, JoiningCall, LeadershipTransferCall, PreVoteCall, ReadIndexCall,
+    SampleCall, VoteCall,
 };
 use crate::group::elections::Elections;
 use crate::group::joining::{Joining, halted};
@@ -35,23 +34,16 @@ use crate::history::halt::Halt;
 use crate::history::{Finding, History};
 use crate::links::{LinkError, Stream};
 use crate::log::Log;
-use crate::log::staged::StagedName;
-use crate::snapshot::messages::Request;
 use crate::snapshot::pages::Inbox;
 use crate::snapshot::staged::StagedTransfer;
-use crate::snapshot::transfer::receive;
-use crate::snapshot::{SnapshotData, database, receive_snapshot};
 use crate::state_machine::Raft;
-use crate::types::{SnapshotMeta, Types, Vote, log_id};
+use crate::types::log_id;
 use crate::wire::{
-    WireAppend, WireAppended, WireMeta, WireTransferred, WireVote, WireVoteRequest,
-    WireVoteResponse,
+    WireAppend, WireAppended, WireTransferred, WireVote, WireVoteRequest, WireVoteResponse,
 };
 use crate::witness::{Proxy, WitnessLink};
 use litefs_py_base::{EntryId, NodeId};
-use litefs_py_mesh::{
-    Call, Connection, HandlerError, LogThrottle, Purpose, RpcHandler, StreamHandler,
-};
+use litefs_py_mesh::{Call, Connection, HandlerError, Purpose, RpcHandler, StreamHandler};
 
 /// Passes the calls and streams that arrive over the mesh to the code that serves them.
 #[derive(Clone)]
@@ -114,14 +106,12 @@ impl StreamHandler for BulkStreams {
 /// The leader must find out within this time whether it still has a quorum.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Limits a log line: a node with a bad connection breaks off one transfer after the other.
-static FAILED_TRANSFERS: LogThrottle = LogThrottle::new();
-
 /// The parts of the node that are needed to answer the other nodes.
 pub struct Services {
     /// Set once openraft runs. Until then callers get an error and try again.
     pub raft: OnceLock<Raft>,
     /// Says whether this node may vote and accept entries. It may not while it is joining, or after a halt.
+    // RENAME joining -> participation
     pub joining: Arc<Joining>,
     /// This node's election timer, and its lease: the time after a heartbeat in which it votes for no other leader.
     pub elections: Arc<Elections>,
@@ -129,6 +119,7 @@ pub struct Services {
     /// Describes this node's log to a leader that checks it for a fork.
     pub history: Arc<History>,
     /// Stores the reason for a halt, so that the node does not start again.
+    // RENAME halt -> halt_file
     pub halt: Halt,
     /// Serves and fetches the files of transactions that are too large for a log entry.
     pub staged: StagedTransfer,
@@ -136,11 +127,12 @@ pub struct Services {
     pub inbox: Inbox,
     /// Remembers the leader's commit index and the last failure of replication, for health checks.
     pub health: ReplicationHealth,
-    /// On the leader: batches the entries for followers on which nobody waits.
+    /// On the leader: batches the entries for a follower, as long as no program waits for that follower.
     pub pacer: Arc<Pacer>,
     /// On the leader: confirms with a quorum that it still leads, for linearizable reads.
     pub read_index: ReadIndex,
     /// Casts the witness's vote while this node has borrowed it.
+    // RENAME proxy -> witness_proxy
     pub proxy: Arc<Proxy>,
     /// The connection to the witness.
     pub witness: WitnessLink,
@@ -155,6 +147,7 @@ impl Services {
     ///
     /// `entries` are the ids of entries in that leader's log. If one of them contradicts a committed entry of this node,
     /// this also halts the node, so that it never serves a mixture of two histories.
+    // RENAME check_append -> check_append_or_halt
     pub(super) fn check_append(
         &self,
         from: u64,
@@ -247,7 +240,7 @@ impl Services {
         if witness_id.is_none() || witness_id == self.proxy.voter() {
             return Ok(());
         }
-        // The witness's record names the holder. A record for another voter id says nothing about the present vote.
+        // The witness's record names the holder. A record for another voter id proves nothing, so the joiner is refused too.
         let record = self.witness.read_record().await.map_err(HandlerError::failed)?.record;
         if record.voter == witness_id && record.holder != Some(NodeId(joiner)) {
             return Ok(());
@@ -264,9 +257,9 @@ impl Services {
     ) -> Result<Bytes, HandlerError> {
         let raft = self.raft().map_err(HandlerError::failed)?;
         match method {
-            AppendCall::NUMBER => {
-                let heartbeat = AppendCall::read_request(request)?;
-                AppendCall::write_answer(&self.answer_heartbeat(raft, from, heartbeat).await?)
+            HeartbeatCall::NUMBER => {
+                let heartbeat = HeartbeatCall::read_request(request)?;
+                HeartbeatCall::write_answer(&self.answer_heartbeat(raft, from, heartbeat).await?)
             }
             VoteCall::NUMBER => {
                 let mut request = VoteCall::read_request(request)?;
@@ -287,8 +280,8 @@ impl Services {
                 PreVoteCall::write_answer(&response.map_err(HandlerError::failed)?)
             }
             // The leader hands its leadership over to another node.
-            TransferCall::NUMBER => {
-                let request = TransferCall::read_request(request)?;
+            LeadershipTransferCall::NUMBER => {
+                let request = LeadershipTransferCall::read_request(request)?;
                 check_sender(from, request.from).map_err(HandlerError::failed)?;
                 self.joining.may_vote().map_err(HandlerError::failed)?;
                 let request = TransferLeaderRequest::new(
@@ -298,7 +291,7 @@ impl Services {
                 );
                 let response =
                     raft.handle_transfer_leader(request).await.map_err(HandlerError::failed)?;
-                TransferCall::write_answer(&WireTransferred::from_openraft(&response))
+                LeadershipTransferCall::write_answer(&WireTransferred::from_openraft(&response))
             }
             // A follower asks this leader for the entry that a linearizable read has to wait for.
             ReadIndexCall::NUMBER => {
@@ -354,50 +347,6 @@ impl Services {
             self.elections.timers.note_heartbeat(vote, arrived);
         }
         Ok(answer)
-    }
-
-    /// Serves a stream for a snapshot, a database or a staged file.
-    pub async fn serve_transfer(&self, from: u64, stream: Stream) {
-        if let Err(error) = self.transfer(from, stream).await
-            && let Some(others) = FAILED_TRANSFERS.may_log()
-        {
-            tracing::warn!(from, %error, others, "a transfer failed");
-        }
-    }
-
-    /// Reads the request that opens a transfer stream, and carries it out.
-    async fn transfer(&self, from: u64, mut stream: Stream) -> Result<(), LinkError> {
-        match receive(&mut *stream.receiver, "a request").await? {
-            Request::Snapshot { vote, meta } => {
-                self.check_append(from, vote, meta.applied)?;
-                let install = |data| self.install(vote, meta, data);
-                let received = receive_snapshot(&self.inbox, from, stream, install).await;
-                received.inspect_err(|error| self.health.note_failure(error.to_string()))
-            }
-            Request::Database(wanted) => database::send(&self.inbox, from, wanted, stream).await,
-            // These two variants of an earlier protocol hold an empty enum, so they cannot be decoded.
-            Request::LtxSnapshot(retired) | Request::LtxDatabase(retired) => match retired {},
-            Request::Staged { sha256, len } => {
-                self.staged.send(StagedName { sha256, len }, stream).await
-            }
-        }
-    }
-
-    /// Hands a complete snapshot to openraft, and returns this node's vote afterwards.
-    async fn install(
-        &self,
-        vote: WireVote,
-        meta: WireMeta,
-        data: SnapshotData,
-    ) -> Result<Vote, LinkError> {
-        let link_error = |error: &dyn std::fmt::Display| LinkError::new(error.to_string());
-        // The check is repeated, because the transfer may have taken hours.
-        self.check_append(vote.node, vote, meta.applied)?;
-        let last_membership = meta.membership().map_err(|error| link_error(&error))?;
-        let meta = SnapshotMeta { last_log_id: meta.applied.map(log_id), last_membership };
-        let snapshot = SnapshotOf::<Types, SnapshotData> { meta, snapshot: data };
-        let installed = self.raft()?.install_full_snapshot(vote.vote(), snapshot).await;
-        Ok(installed.map_err(|error| link_error(&error))?.vote)
     }
 }
 

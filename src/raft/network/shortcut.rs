@@ -51,7 +51,7 @@ impl ProbeShortcut {
     /// Answers a probe of openraft in the follower's place, by returning its last entry, if the follower is known to
     /// have that. Otherwise the probe has to be sent: this removes the entries that the follower has from it, and ends
     /// the shortcut.
-    pub fn answer(
+    pub fn answer_or_trim(
         &mut self,
         request: &mut AppendEntriesRequest<Types>,
         now: Instant,
@@ -85,7 +85,9 @@ mod tests {
     }
 
     fn is_answered(shortcut: &mut ProbeShortcut, index: u64, now: Instant) -> bool {
-        shortcut.answer(&mut probe(index..=index), now).is_some_and(|last| last.index == index)
+        shortcut
+            .answer_or_trim(&mut probe(index..=index), now)
+            .is_some_and(|last| last.index == index)
     }
 
     #[test]
@@ -94,7 +96,7 @@ mod tests {
         let mut request = probe(50..=98);
         let now = Instant::now();
         shortcut.note_acknowledged(EntryId { term: 1, index: 96 }, now);
-        assert_eq!(shortcut.answer(&mut request, now), None);
+        assert_eq!(shortcut.answer_or_trim(&mut request, now), None);
         assert_eq!(request.prev_log_id.map(|id| id.index), Some(96));
         assert!(request.entries.iter().map(|entry| entry.log_id.index).eq([97, 98]));
     }

@@ -115,15 +115,7 @@ pub async fn send_snapshot(
     tracing::info!(to, applied = ?data.state.applied(), "sending a snapshot");
     replica.note_snapshot_sent();
 
-    // Send the state. `read_parts` cuts it into chunks on another thread, and `send_parts` sends those.
-    let state = data.state.encode();
-    let (queue, mut parts) = mpsc::channel(PARTS_AHEAD);
-    let final_part = None;
-    read_parts(queue, final_part, move |emit| {
-        emit(Part::State)?;
-        read_chunks(&mut state.as_slice(), emit)
-    });
-    send_parts(&mut *stream.sender, &mut parts).await?;
+    send_state(&mut *stream.sender, data.state.encode()).await?;
 
     // Send each database as it is when its turn comes, which is as of entry `index` or a later one. The tree goes last,
     // so that it has every file that a row of the other databases refers to.
@@ -138,6 +130,18 @@ pub async fn send_snapshot(
     }
     stream.sender.send(encode(&Part::Done)).await?;
     wait_installed(&mut *stream.receiver).await
+}
+
+/// Sends the encoded state, which [`receive_state`] receives.
+async fn send_state(sender: &mut dyn Sender, state: Vec<u8>) -> Result<(), LinkError> {
+    // Another thread cuts the state into chunks, while this task sends them.
+    let (queue, mut parts) = mpsc::channel(PARTS_AHEAD);
+    let final_part = None;
+    read_parts(queue, final_part, move |emit| {
+        emit(Part::State)?;
+        read_chunks(&mut state.as_slice(), emit)
+    });
+    send_parts(sender, &mut parts).await
 }
 
 /// Limits how often the warning is logged, because the leader keeps retrying.
@@ -167,11 +171,12 @@ where
     let this_node = None;
     match &installed {
         Ok(_) => inbox.transfers.note_success(this_node),
+        // A lost connection is no fault of this node, and is reported elsewhere.
         Err(error) if error.unreachable => {}
         Err(error) => {
             inbox.transfers.note_failure(this_node, error.to_string());
-            if let Some(others) = FAILED_SNAPSHOTS.may_log() {
-                tracing::warn!(%error, others, "this node cannot catch up");
+            if let Some(suppressed) = FAILED_SNAPSHOTS.may_log() {
+                tracing::warn!(%error, others = suppressed, "this node cannot catch up");
             }
         }
     }

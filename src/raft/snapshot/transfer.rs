@@ -40,6 +40,7 @@ pub type PartSink<'a> = &'a mut dyn FnMut(Part) -> io::Result<()>;
 
 /// Runs `read` on a blocking thread, and puts the parts that it produces into `queue`. If `read` succeeds, they are
 /// followed by `final_part`, if there is one. If it fails, they are followed by `Part::Failed`.
+// RENAME read_parts -> spawn_part_producer
 pub fn read_parts(
     queue: mpsc::Sender<Part>,
     final_part: Option<Part>,
@@ -123,6 +124,7 @@ pub async fn receive_state(receiver: &mut dyn Receiver) -> Result<State, LinkErr
 }
 
 /// Tells the other side, while `work` runs, that this node is still working.
+// RENAME keep_alive -> with_keep_alives
 pub async fn keep_alive<T>(
     sender: &mut dyn Sender,
     work: impl Future<Output = T>,

@@ -15,7 +15,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::endpoints::{AppendCall, PreVoteCall, SampleCall, VoteCall};
+use crate::endpoints::{HeartbeatCall, PreVoteCall, SampleCall, VoteCall};
 use crate::history::Sample;
 use crate::links::{LinkError, Links, Receiver, Sender, Stream};
 use crate::network::append_receiver::serve_appends;
@@ -90,8 +90,8 @@ impl Net {
     }
 
     fn replaced_answer(&self, to: u64, method: u8, request: &[u8]) -> Option<Bytes> {
-        let can_conflict = method == AppendCall::NUMBER
-            && AppendCall::read_request(request).unwrap().previous.is_some();
+        let can_conflict = method == HeartbeatCall::NUMBER
+            && HeartbeatCall::read_request(request).unwrap().previous.is_some();
         if can_conflict && self.next_conflict.lock().unwrap().take_if(|id| *id == to).is_some() {
             return Some(encode(&WireAppended::Conflict));
         }

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use super::witness_cluster::{Cluster, until};
-use crate::endpoints::AppendCall;
+use crate::endpoints::HeartbeatCall;
 use litefs_py_mesh::Call;
 
 #[tokio::test]
@@ -35,7 +35,7 @@ async fn an_outdated_conflict_does_not_stop_replication() {
     *cluster.net.next_conflict.lock().unwrap() = Some(follower);
     until("the conflict", || cluster.net.next_conflict.lock().unwrap().is_none()).await;
     // The leader sends the next heartbeat only when it has the answer.
-    let heartbeats = || cluster.net.calls.lock().unwrap()[&(leader, AppendCall::NUMBER)];
+    let heartbeats = || cluster.net.calls.lock().unwrap()[&(leader, HeartbeatCall::NUMBER)];
     let before = heartbeats();
     until("the next heartbeat", || heartbeats() > before).await;
     let next = cluster.commit().await;

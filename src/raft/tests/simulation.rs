@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::super::{Compaction, Member, NoStagedFiles, RaftConfig, RaftNode};
 use super::network::{Net, NetLinks};
-use crate::endpoints::{AppendCall, PreVoteCall, VoteCall};
+use crate::endpoints::{HeartbeatCall, PreVoteCall, VoteCall};
 use crate::testing::TestReplica;
 use crate::wire::{WireAppend, WireVote, encode};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
@@ -319,7 +319,7 @@ async fn the_silence_of_a_replaced_leader_does_not_slow_the_next_failover() {
     for _ in 0..2 {
         sleep(Duration::from_millis(600)).await;
         let before = lease();
-        services.answer(other, AppendCall::NUMBER, &encode(&stale)).await.unwrap();
+        services.answer(other, HeartbeatCall::NUMBER, &encode(&stale)).await.unwrap();
         assert!(lease() <= before);
     }
     for id in NODES {

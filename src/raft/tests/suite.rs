@@ -29,7 +29,7 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for Builder {
         log.state_is_durable(u64::MAX);
         let shared =
             SharedMachine::new(TestReplica::empty(), file, log.clone(), AppliedState::default())
-                .unflushed();
+                .without_waiting_for_log();
         Ok((directory, log, Machine(Arc::new(shared))))
     }
 }

@@ -16,19 +16,20 @@ use crate::group::view::CoreState;
 use crate::node::Inner;
 use litefs_py_base::NodeId;
 
-/// The number of ticks in `WitnessLink::patience`, the base of all times here. That is 0.5 s by default, so a tick is
-/// 50 ms. Time is counted in ticks and not read from a clock, so that a pause of this process is not blamed on the
-/// partner.
-const TICKS: u32 = 10;
+/// The number of ticks in `WitnessLink::base_delay`. That is 0.5 s by default, so a tick is 50 ms. Time is counted in
+/// ticks and not read from a clock, so that a pause of this process is not blamed on the partner.
+const TICKS_PER_BASE_DELAY: u32 = 10;
 
 /// The partner is lost after this much silence. The leader's limit is the shorter one, so that it borrows first, and a
-/// cut cable between the two does not move the leadership.
-const LEADER_SILENCE_TICKS: u32 = TICKS;
-const FOLLOWER_SILENCE_TICKS: u32 = 2 * TICKS;
+/// cut cable between the two does not move the leadership and the application.
+const LEADER_SILENCE_TICKS: u32 = TICKS_PER_BASE_DELAY;
+const FOLLOWER_SILENCE_TICKS: u32 = 2 * TICKS_PER_BASE_DELAY;
 /// The partner is also lost if it lags for this long, even though it answers heartbeats.
-const LAG_TICKS: u32 = 6 * TICKS;
+const LAG_TICKS: u32 = 6 * TICKS_PER_BASE_DELAY;
+/// The partner *keeps up* while both its silence and its lag are shorter than this.
+const KEEPS_UP_TICKS: u32 = TICKS_PER_BASE_DELAY;
 /// The partner has to keep up for this long before the vote is returned.
-const STEADY_TICKS: u32 = 4 * TICKS;
+const STEADY_TICKS: u32 = 4 * TICKS_PER_BASE_DELAY;
 
 /// How well this node and its partner work together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +53,7 @@ struct ContactMeter {
     target_length: u64,
     /// For how long the partner's log has been shorter than `target_length`.
     lag_ticks: u32,
-    /// For how long both `silence_ticks` and `lag_ticks` have stayed below [`TICKS`].
+    /// For how long the partner has kept up.
     steady_ticks: u32,
 }
 
@@ -97,7 +98,7 @@ impl ContactMeter {
             }
         }
 
-        let keeps_up = self.silence_ticks < TICKS && self.lag_ticks < TICKS;
+        let keeps_up = self.silence_ticks < KEEPS_UP_TICKS && self.lag_ticks < KEEPS_UP_TICKS;
         self.steady_ticks = if keeps_up { self.steady_ticks.saturating_add(1) } else { 0 };
         if self.silence_ticks >= silence_max || self.lag_ticks >= LAG_TICKS {
             Contact::Lost
@@ -114,7 +115,7 @@ pub async fn measure(node: &Inner, partner: NodeId, contact: &watch::Sender<Cont
     let link = &node.services.witness;
     let mut meter = ContactMeter::default();
     let mut previous_contact = None;
-    let tick = (link.patience / TICKS).max(Duration::from_millis(1));
+    let tick = (link.base_delay / TICKS_PER_BASE_DELAY).max(Duration::from_millis(1));
     // The link holds the news that a node's process has died. News from before this measurement is discarded.
     link.take_death();
     while let Ok(core) = CoreState::read(&node.raft).await {

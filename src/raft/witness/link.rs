@@ -11,10 +11,10 @@
 //!   *floor*, and lends the vote only to a node whose log reaches the floor. Otherwise node B could be restored from
 //!   last night's image, boot before node A, and lead without the day's transactions.
 //! - **Only one process speaks for a node.** A *clone* is a second process that runs as the same node, on a copy of its
-//!   machine. Each request has a [`ProcessIdentity`], and the witness lends nothing to a process while it hears from a
-//!   more credible one of the same node. Likewise, a node refuses a process while another one answers at that member's
-//!   address. Otherwise a clone that cannot reach its original could borrow the vote, or lead the other nodes in the
-//!   original's term.
+//!   machine. Each request has a [`ProcessIdentity`], and the witness lends nothing to a process while it hears from
+//!   another one of the same node that has better evidence of being the original, such as replicating with the other
+//!   node. (The mesh likewise refuses a process while another one answers at that member's address.) Otherwise a clone
+//!   that cannot reach its original could borrow the vote, or lead the other nodes in the original's term.
 
 use std::io;
 use std::sync::Arc;
@@ -35,10 +35,10 @@ use litefs_py_witness::{
     Answer, Caller, Credibility, Question, Recognition, Witness, WitnessError, WitnessRecord,
 };
 
-/// The time between two requests, as a multiple of [`WitnessLink::patience`].
-const POLL_PATIENCES: u32 = 4;
-/// The silence after which the witness takes this process for dead, in the same unit.
-const SILENCE_PATIENCES: u32 = 10;
+/// The time between two requests, as a multiple of [`WitnessLink::base_delay`]: 2 s by default.
+const POLL_FACTOR: u32 = 4;
+/// The silence after which the witness takes this process for dead, as such a multiple: 5 s by default.
+const SILENCE_FACTOR: u32 = 10;
 
 /// Why this node has no answer from a witness.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -64,8 +64,9 @@ struct WitnessSession {
     client: Arc<dyn Witness>,
     /// The record in the last answer. If the witness was restored from a backup, it learns its newer record from this.
     last_record: Option<WitnessRecord>,
-    /// The id of the last answer, or 0 before the first. A request can arrive after its sender has died, so only
-    /// repeating this id proves to the witness that the process was still alive when that answer was given.
+    /// The id of the last answer, or 0 before the first. Repeating it proves that this process was alive when that answer
+    /// was given, which a request alone, delayed by the network, does not. The witness needs that to tell a restart, in
+    /// which two processes never overlap, from a clone.
     receipt: u64,
 }
 
@@ -73,7 +74,7 @@ struct WitnessSession {
 pub struct WitnessLink {
     /// How long a leader waits for the other node before it borrows the vote: 0.5 s by default. All other times that
     /// concern the witness are multiples of it.
-    pub patience: Duration,
+    pub base_delay: Duration,
     pub(super) identity: Mutex<ProcessIdentity>,
     /// Fails if this node's disk is too full for it to work alone. It is called before the vote is borrowed.
     pub(super) check_room: CheckRoom,
@@ -98,8 +99,8 @@ pub struct WitnessLink {
 impl WitnessLink {
     pub fn new(config: &RaftConfig, machine: &Arc<SharedMachine>) -> Self {
         Self {
-            // This is 5/3 of the longest election timeout, which is 300 ms by default.
-            patience: config.election.1 * 5 / 3,
+            // This is 0.5 s for the default of 300 ms, and grows with timeouts that are set for a slower network.
+            base_delay: config.election.1 * 5 / 3,
             identity: Mutex::new(ProcessIdentity::new()),
             check_room: Arc::clone(&config.check_room),
             node: config.id,
@@ -202,7 +203,7 @@ impl WitnessLink {
             node: self.node,
             process,
             credit: credibility,
-            silence_max_ms: (self.patience * SILENCE_PATIENCES).as_millis() as u64,
+            silence_max_ms: (self.base_delay * SILENCE_FACTOR).as_millis() as u64,
             voter,
             committed: self.machine.log.committed(),
             last: self.machine.log.last(),
@@ -247,7 +248,7 @@ impl WitnessLink {
                 tracing::warn!(%error, "this node cannot borrow the witness's vote now");
             }
             was_reachable = !matches!(answer, Err(NoAnswer::Failed(_)));
-            sleep(self.patience * POLL_PATIENCES).await;
+            sleep(self.base_delay * POLL_FACTOR).await;
         }
     }
 

@@ -4,22 +4,25 @@
 //! openraft has three voters, but no Raft message goes to the witness. A local [`Proxy`] answers for it. Normally the
 //! proxy is stopped, so each commit needs both nodes. A node that loses [`contact`] with the other one, its *partner*,
 //! borrows the vote: it names itself as the holder in the record that the witness keeps, and starts its proxy. It
-//! returns the vote when the partner has caught up ([`loan`]). [`WitnessLink`] carries the requests to the witness, and
+//! gives the vote back when the partner has caught up ([`loan`]). [`WitnessLink`] carries the requests to the witness, and
 //! the leader gives the witness its vote and takes it away ([`voting`]). The rules in those modules keep the two nodes
 //! from both working alone, and a restored image or a clone of a node from leading.
 //!
-//! This file reports the state of the witness to the other crates.
+//! This file reports the state of the witness to the other crates. The witness has two kinds of ids. Its *registration
+//! id* is fixed when the operator adds it. Its *voter id* in Raft is new each time that it gets a vote.
 
 mod contact;
 mod link;
 mod loan;
+mod loan_task;
 mod proxy;
+mod revocation;
 mod voting;
 
 pub use link::WitnessLink;
 pub use proxy::Proxy;
 
-use crate::{Membership, RaftNode};
+use crate::RaftNode;
 use litefs_py_base::NodeId;
 use litefs_py_witness::{Answer, LoanRefusal, Recognition};
 
@@ -46,31 +49,32 @@ impl RaftNode {
         let membership = membership.borrow();
         // The borrowed vote makes a quorum only while it is the witness's present one, and the voters are not changing.
         membership.witness == Some(borrowed_voter)
-            && witness_votes(&membership)
+            && membership.witness_votes()
             && !membership.joint
     }
 
     /// The present time on the witness's clock, extrapolated from its last answer. It is `None` unless the witness votes
     /// and has answered.
     pub fn witness_unix_ms(&self) -> Option<i64> {
-        let votes = witness_votes(&self.membership().borrow());
+        let votes = self.membership().borrow().witness_votes();
         if votes { self.inner.services.witness.unix_ms() } else { None }
     }
 
-    /// Makes the witness write to its disk now, so that [`Self::witness`] says whether it can.
+    /// Makes the witness write to its disk now, so that [`Self::witness_report`] says whether it can.
     pub async fn refresh_witness(&self) {
-        // The link caches the outcome, and `Self::witness` reports it.
+        // The link caches the outcome for the next report.
         let _ = self.inner.services.witness.test_disk().await;
     }
 
     /// Describes the witness by its last answer, or returns `None` if the cluster has no witness.
+    // RENAME witness -> witness_report
     pub fn witness(&self) -> Option<WitnessReport> {
         let own_id = self.inner.id;
         let services = &self.inner.services;
         let registration = services.witness.registration().ok()?;
         let membership = self.membership().borrow().clone();
         // The witness's id as a Raft voter, or `None` if it has no vote.
-        let voter_id = if witness_votes(&membership) { membership.witness } else { None };
+        let voter_id = if membership.witness_votes() { membership.witness } else { None };
         let answer = services.witness.last_answer();
 
         // A record for another voter id is left over from an earlier vote of the witness, and its holder does not count.
@@ -83,7 +87,7 @@ impl RaftNode {
             Ok(answer) => {
                 let borrowable_vote =
                     if membership.pair.contains(&own_id) { voter_id } else { None };
-                self.problem(answer, registration.id, borrowable_vote)
+                self.witness_problem(answer, registration.id, borrowable_vote)
             }
         };
         let warning = match &answer {
@@ -102,7 +106,7 @@ impl RaftNode {
 
     /// Why this node could not use the witness that has given this answer. `borrowable_vote` is the witness's id as a
     /// voter, if this is one of the two nodes that may borrow its vote.
-    fn problem(
+    fn witness_problem(
         &self,
         answer: &Answer,
         registration_id: u64,
@@ -112,27 +116,24 @@ impl RaftNode {
         if let Err(why) = answer.check_usable(registration_id) {
             return Some(why.to_string());
         }
-        self.refusal(answer, borrowable_vote?).map(|why| why.to_string())
+        self.loan_refusal(answer, borrowable_vote?).map(|why| why.to_string())
     }
 
     /// Why the witness would refuse this node, even if nobody held the vote.
-    fn refusal(&self, answer: &Answer, voter: NodeId) -> Option<LoanRefusal> {
-        // The witness has judged this process when it answered, and may have taken it for a clone, for example.
-        let at_answer = answer.recognition.and_then(|recognition| recognition.check().err());
-        // The record is compared with this node's log as it is at this moment.
-        let at_present = answer.record.may_lend(voter, self.inner.id, self.inner.log.last()).err();
-        match (at_answer, at_present) {
-            // If the witness found the log behind, that may no longer be true, so the present comparison decides.
-            (Some(why), _) if why != LoanRefusal::Behind => Some(why),
-            (_, Some(LoanRefusal::Held(_))) => None,
-            (_, why) => why,
+    fn loan_refusal(&self, answer: &Answer, voter_id: NodeId) -> Option<LoanRefusal> {
+        // The witness has judged this process when it answered, and may have taken it for a clone, for example. But a
+        // log that was behind then may have caught up since.
+        if let Some(Err(refusal)) = answer.recognition.map(Recognition::check)
+            && refusal != LoanRefusal::Behind
+        {
+            return Some(refusal);
+        }
+        match answer.record.may_lend(voter_id, self.inner.id, self.inner.log.last()) {
+            // A loan to the partner is normal, and is reported as the holder.
+            Ok(()) | Err(LoanRefusal::Held(_)) => None,
+            Err(refusal) => Some(refusal),
         }
     }
-}
-
-/// Whether the witness is a voter. `pair` has the two nodes that vote beside it, and is empty otherwise.
-fn witness_votes(membership: &Membership) -> bool {
-    !membership.pair.is_empty()
 }
 
 /// The warning for a witness that takes this process for the original of a node, and also hears from a copy of it.

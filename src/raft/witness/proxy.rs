@@ -8,8 +8,8 @@
 //! - **The proxy acknowledges only what its own node has synced.** A leader sends entries before it has synced them.
 //!   Without the rule, node B and the proxy of node A could be the quorum for an entry that is not on A's disk. A could
 //!   then lose its power and that entry, and elect itself with the borrowed vote while B is away.
-//! - **The log is not kept for the witness.** A stopped proxy fails each request within a moment, and the compaction of
-//!   the log does not wait for the witness. Otherwise the log would fill the disk.
+//! - **The witness does not hold back the compaction of the log.** A stopped proxy fails each request within a moment,
+//!   and the compaction does not wait for the witness. Otherwise the log would fill the disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +32,7 @@ use litefs_py_base::NodeId;
 const STOPPED_PAUSE: Duration = Duration::from_millis(250);
 
 /// The local stand-in for the witness. Its methods take the voter id to which openraft has addressed a request.
+// RENAME Proxy -> WitnessProxy
 pub struct Proxy {
     /// The id of the witness whose vote this node casts, or `None` while the proxy is stopped.
     voter: watch::Sender<Option<NodeId>>,
@@ -48,6 +49,7 @@ impl Proxy {
     }
 
     /// The id of the witness whose vote this node casts, or `None` while the proxy is stopped.
+    // RENAME voter -> borrowed_voter_id
     pub fn voter(&self) -> Option<NodeId> {
         *self.voter.borrow()
     }
@@ -60,8 +62,8 @@ impl Proxy {
         self.voter.send_replace(None);
     }
 
-    /// Waits until the proxy is next started.
-    pub async fn next_start(&self) {
+    /// Waits until this node next borrows the vote, and starts the proxy.
+    pub async fn next_loan(&self) {
         let mut voter = self.voter.subscribe();
         while voter.changed().await.is_ok() {
             if voter.borrow_and_update().is_some() {
@@ -71,6 +73,7 @@ impl Proxy {
     }
 
     /// Succeeds if the proxy is running for this voter.
+    // RENAME check -> check_running
     pub fn check(&self, voter: u64) -> Result<(), RPCError<Types>> {
         if self.voter() == Some(NodeId(voter)) { Ok(()) } else { Err(stopped().into()) }
     }
@@ -83,6 +86,7 @@ impl Proxy {
     }
 
     /// Grants a request for a vote or a pre-vote, if the proxy is running.
+    // RENAME grant -> grant_vote
     pub fn grant(
         &self,
         voter: u64,

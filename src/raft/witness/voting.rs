@@ -4,15 +4,19 @@
 //! and may commit alone. An operator only adds or removes the witness's *registration*, its address and token in the
 //! replicated state. The leader then calls [`RaftNode::adjust_witness`] repeatedly, and each call takes one step:
 //!
-//! - To give the vote, it writes a new record with a new random voter id, and adds that id to Raft's voters.
-//! - To take the vote away, it removes that id from Raft's membership.
+//! | The witness in Raft | Registered | Step |
+//! |---|---|---|
+//! | Absent | Yes | Write a new record. If exactly two nodes vote, add the witness to the voters |
+//! | A learner, left over from a vote | Either | Remove it |
+//! | A voter | No | Take its vote away |
+//! | A voter, but its record is unusable | Yes | Take its vote away, so that it gets a new record and a new vote |
 //!
-//! Every change of the voting nodes also takes the witness's vote away, and the first step then gives it a new one. The
-//! voter id is new each time, so that an earlier holder of the vote, or a restored disk, cannot use what it remembers.
+//! Every change of the voting nodes takes the witness's vote away too. With each vote, the witness gets a new random
+//! *voter id*, so that an earlier holder of the vote, or a restored disk, cannot use what it remembers.
 //!
 //! # Rules
-//! - **The witness votes only beside exactly two voting nodes.** A node that has borrowed the vote returns it when its
-//!   *partner*, the other voting node, has caught up. With any other number of nodes there would be no such partner.
+//! - **The witness votes only beside exactly two voting nodes.** A node that has borrowed the vote gives it back when
+//!   its *partner*, the other voting node, has caught up. With any other number of nodes there would be no such partner.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +28,7 @@ use super::link::NoAnswer;
 use crate::group::members::{FormerVoters, change_membership};
 use crate::group::view::CoreState;
 use crate::{Member, Membership, RaftError, RaftNode};
-use litefs_py_base::NodeId;
+use litefs_py_base::{EntryId, NodeId};
 use litefs_py_logic::cluster::WitnessRegistration;
 use litefs_py_witness::{Answer, Owner, Recognition, WitnessRecord};
 
@@ -51,43 +55,44 @@ impl RaftNode {
     async fn take_witness_step(&self, cluster: &str) -> Result<bool, RaftError> {
         let membership = self.membership().borrow().clone();
         let state = self.state();
-        // Compare the witness's id in Raft's membership with its registration. The order of the arms matters.
-        match (membership.witness, state.witness()) {
+        if membership.joint {
             // A change of the voters is under way.
-            _ if membership.joint => Ok(false),
-            (None, None) => Ok(false),
-            // The witness is registered, and not in Raft's membership.
-            (None, Some(registration)) => {
-                self.renew_record(&membership, registration, cluster).await
-            }
-            // The witness has lost its vote, and is left over as a learner. (`pair` has the nodes that vote beside it.)
-            (Some(id), _) if membership.pair.is_empty() => {
-                self.remove_learner(id).await.map(|()| true)
-            }
-            // The witness votes. It loses the vote if it is no longer registered, or if its record is unusable. In the
-            // second case, the next call gives it a new record and a new vote.
-            (Some(id), registration) => {
-                if registration.is_some() && !self.is_record_unusable(id).await {
-                    return Ok(false);
-                }
-                if !self.has_partner() {
-                    return Err(failed(
-                        &"the witness keeps its vote until both nodes have caught up",
-                    ));
-                }
-                if registration.is_some() {
-                    tracing::warn!(
-                        "the witness's record does not fit this cluster's log, and is renewed; if the nodes were restored \
-                         from copies, what they acknowledged later is lost"
-                    );
-                }
-                // `membership.voters` has only the nodes, so this removes the witness.
-                self.set_voters(membership.voters, FormerVoters::Removed).await.map(|()| true)
-            }
+            return Ok(false);
         }
+        let registration = state.witness();
+        let Some(voter_id) = membership.witness else {
+            return match registration {
+                Some(registration) => self.set_up_witness(&membership, registration, cluster).await,
+                None => Ok(false),
+            };
+        };
+        if !membership.witness_votes() {
+            self.remove_learner(voter_id).await?;
+            return Ok(true);
+        }
+        let is_registered = registration.is_some();
+        if is_registered && !self.should_replace_record(voter_id).await {
+            return Ok(false);
+        }
+
+        // Take the vote away.
+        if !self.has_partner() {
+            return Err(failed(&"the witness keeps its vote until both nodes have caught up"));
+        }
+        if is_registered {
+            tracing::warn!(
+                "the witness's record does not fit this cluster's log, and is renewed; if the nodes were restored \
+                 from copies, what they acknowledged later is lost"
+            );
+        }
+        // `membership.voters` has only the nodes, so this removes the witness.
+        self.set_voters(membership.voters, FormerVoters::Removed).await?;
+        Ok(true)
     }
 
-    /// On the leader: whether this node does not work alone, and each other voting node is connected and has caught up.
+    /// On the leader: whether each other voting node is connected and has caught up, and this node does not commit alone
+    /// with the witness's borrowed vote.
+    // RENAME has_partner -> is_partner_in_sync
     pub fn has_partner(&self) -> bool {
         let status = self.status();
         let mut others = status.voters.iter().filter(|id| **id != status.id);
@@ -95,29 +100,30 @@ impl RaftNode {
             && others.all(|id| self.inner.links.reaches(id.0) && status.has_caught_up(*id))
     }
 
-    /// Whether the witness's record has to be replaced. That has two possible causes:
-    /// - The record is for another voter id than `voter`.
-    /// - Its *floor*, the committed entry that a borrower's log must reach, is beyond this leader's log, so that
-    ///   neither node could borrow. Such a floor was reported by a clone of a node, or both nodes were restored from
-    ///   older copies.
-    async fn is_record_unusable(&self, voter: NodeId) -> bool {
+    /// Whether the witness's record is unusable, and this process may replace it.
+    async fn should_replace_record(&self, voter_id: NodeId) -> bool {
         let link = &self.inner.services.witness;
-        // `recognition` says whether the witness takes this process for the real node, or for an old copy or a clone.
-        let is_unusable = |Answer { record, recognition, .. }: Answer| {
-            let is_floor_too_high = recognition.is_some() && record.floor > self.inner.log.last();
-            // If the process that has reported the floor is still running, these two nodes may be the clones. The
-            // witness then does not take this process for the real node, and the record must be left to the other
-            // process.
-            let may_replace = recognition.is_none_or(Recognition::is_rightful);
-            (record.voter != Some(voter) || is_floor_too_high) && may_replace
-        };
+        let says_so = |answer: Answer| self.calls_for_new_record(&answer, voter_id);
         // The cached answer may be outdated, so a fresh one has to confirm it.
-        link.last_answer().is_ok_and(is_unusable) && link.read_record().await.is_ok_and(is_unusable)
+        link.last_answer().is_ok_and(says_so) && link.read_record().await.is_ok_and(says_so)
     }
 
-    /// Replaces the record of a witness that has no vote, and makes it a voter if exactly two nodes vote. Returns whether
-    /// anything had to be done.
-    async fn renew_record(
+    fn calls_for_new_record(&self, answer: &Answer, voter_id: NodeId) -> bool {
+        let is_for_other_vote = answer.record.voter != Some(voter_id);
+        // Only a witness of an old release does not judge its callers.
+        let Some(recognition): Option<Recognition> = answer.recognition else {
+            return is_for_other_vote;
+        };
+        // The *floor* is the committed entry that a borrower's log must reach. If it is beyond this leader's log, neither
+        // node could borrow. Then both were restored from older copies, or a copy of a node has reported that floor.
+        let is_floor_too_high = answer.record.floor > self.inner.log.last();
+        // If the witness would not lend to this process, this may be the copy, and the record is left to the original.
+        (is_for_other_vote || is_floor_too_high) && recognition.is_rightful()
+    }
+
+    /// Writes a new record for a witness that is not in Raft's membership, and makes it a voter if exactly two nodes
+    /// vote. Returns whether anything had to be done.
+    async fn set_up_witness(
         &self,
         membership: &Membership,
         registration: &WitnessRegistration,
@@ -142,38 +148,48 @@ impl RaftNode {
         // This fails if the witness belongs to another cluster, or if its disk has failed.
         answer.check_usable(registration.id).map_err(|error| failed(&error))?;
 
-        // Confirm with a quorum that this node still leads, which also yields the last committed entry. This has to come
-        // after reading the record. Then, if a later leader has given the witness a vote, either the confirmation fails
-        // or the compare-and-swap below does.
-        let committed =
-            self.inner.services.read_index.read(&self.inner.raft, &self.inner.services.proxy);
-        let committed = tokio::time::timeout(READ_TIMEOUT, committed).await;
-        let committed = committed.map_err(|_| RaftError::Timeout(READ_TIMEOUT))??;
+        // This has to come after reading the record. Then, if a later leader has given the witness a vote, either the
+        // confirmation fails or the compare-and-swap below does.
+        let committed = self.confirm_stable_voters(membership).await?;
 
-        // The voters must still be those of `membership`, and the entry that has set them must be committed.
-        let core = CoreState::read(&self.inner.raft).await?;
-        let borrowed_vote = None;
-        let are_voters_stable = core.witness.is_none()
-            && core.quorum(borrowed_vote).voters() == membership.voters
-            && membership.index.is_none_or(|index| committed.index >= index);
-        if !are_voters_stable {
-            return Err(failed(&"the voters are changing"));
-        }
-
-        // Write the new record, and only then make the witness a voter.
         // Nodes are numbered from 1, so an id with the top bit set collides with none of theirs.
-        let voter = gets_vote.then(|| NodeId(rand::random::<u64>() | 1 << 63));
-        let owner = Some(Owner { id: registration.id, cluster: cluster.to_owned() });
-        let record =
-            WitnessRecord { owner, voter, floor: Some(committed), ..answer.record.emptied() };
+        let voter_id = gets_vote.then(|| NodeId(rand::random::<u64>() | 1 << 63));
+        let record = WitnessRecord {
+            owner: Some(Owner { id: registration.id, cluster: cluster.to_owned() }),
+            voter: voter_id,
+            floor: Some(committed),
+            // This adds the next generation, which the compare-and-swap needs, and no holder.
+            ..answer.record.emptied()
+        };
         if !link.swap_record(record).await.map_err(|error| failed(&error))?.is_swapped {
             return Err(failed(&"the witness has not stored its record"));
         }
-        if let Some(voter) = voter {
-            let change = ChangeMembers::AddVoters(BTreeMap::from([(voter.0, Member::witness())]));
+        // The witness becomes a voter only when its record is stored.
+        if let Some(voter_id) = voter_id {
+            let change =
+                ChangeMembers::AddVoters(BTreeMap::from([(voter_id.0, Member::witness())]));
             change_membership(&self.inner.raft, change, FormerVoters::Learners).await?;
             tracing::info!(address = registration.address, "the witness votes");
         }
         Ok(true)
+    }
+
+    /// Confirms with a quorum that this node still leads, that the voters are still those of `membership`, and that the
+    /// entry which has set them is committed. Returns the last committed entry.
+    async fn confirm_stable_voters(&self, membership: &Membership) -> Result<EntryId, RaftError> {
+        let services = &self.inner.services;
+        let read_index = services.read_index.read(&self.inner.raft, &services.proxy);
+        let committed = tokio::time::timeout(READ_TIMEOUT, read_index).await;
+        let committed = committed.map_err(|_| RaftError::Timeout(READ_TIMEOUT))??;
+
+        // `membership` comes from openraft's metrics, which may lag behind its core.
+        let core = CoreState::read(&self.inner.raft).await?;
+        let is_unchanged = core.witness.is_none() && core.voting_nodes() == membership.voters;
+        let is_committed = membership.index.is_none_or(|index| committed.index >= index);
+        if is_unchanged && is_committed {
+            Ok(committed)
+        } else {
+            Err(failed(&"the voters are changing"))
+        }
     }
 }

@@ -146,7 +146,7 @@ fn the_messages_of_version_0_3_0_are_read() {
     let request = r#"{"secret":[1,1,1,1,1,1,1,1,1,1,1,1,1,1,1,1],"swap":{"generation":1,"owner":null,"voter":18446744073709551615,"holder":null,"floor":null}}"#;
     let record =
         WitnessRecord { voter: Some(NodeId(u64::MAX)), ..WitnessRecord::default().emptied() };
-    let read: messages::Request = serde_json::from_str(request).unwrap();
+    let read: messages::AuthenticatedQuestion = serde_json::from_str(request).unwrap();
     assert_eq!(read.question, swap(record));
     let written = String::from_utf8(messages::encode(&read)).unwrap();
     assert!(written.starts_with(request.strip_suffix('}').unwrap()), "{written}");

@@ -24,14 +24,16 @@
 //! checksums must add up to the checksum of the position, and each page must match its own. So a complete database is
 //! exactly the one that the position names.
 
+mod inbox;
 pub mod partial;
 mod receive;
 mod send;
 #[cfg(test)]
 mod tests;
 
+pub use inbox::{Inbox, ReceivePermit};
 pub use partial::clean;
-pub use receive::{Inbox, ReceivePermit, receive_pages};
+pub use receive::receive_pages;
 pub use send::send_pages;
 
 /// A set of page numbers, which begin at 1, as a bitmap.

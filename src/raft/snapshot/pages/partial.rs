@@ -22,7 +22,7 @@ use std::time::{Duration, SystemTime};
 use rustix::fs::{CWD, RenameFlags};
 
 use super::PageSet;
-use super::receive::ReceivePermit;
+use super::inbox::ReceivePermit;
 use crate::replica::Pages;
 use crate::snapshot::messages::Offer;
 use crate::transfer_progress::{Stage, TransferProgress};
@@ -41,9 +41,10 @@ const READ_BYTES: usize = 1 << 20;
 pub struct PartialFile {
     path: PathBuf,
     file: File,
-    /// The page size in bytes, or 0 before the first call of [`Self::compare`].
+    /// The page size in bytes, or 0 before the first call of [`Self::prepare_for_offer`].
     page_size: u32,
-    /// The checksum of each page that is in the file, beginning with page 1. It is 0 for a page that was never written.
+    /// The checksum of each page that is in the file, beginning with page 1. A page that was never written has 0, or
+    /// after a resume the checksum of a page of zeros.
     stored_sums: Vec<u64>,
     /// The checksum of each page according to the latest offer. The file is complete when `stored_sums` matches this.
     offered_sums: Vec<u64>,
@@ -83,6 +84,7 @@ impl PartialFile {
     ///
     /// `local_database` is this node's own database of that name, if it has one. Pages that it has with the offered
     /// checksum are copied from there into the file.
+    // RENAME compare -> prepare_for_offer
     pub fn compare(
         &mut self,
         offer: &Offer,
@@ -317,8 +319,8 @@ impl Drop for ReceivedPages {
 /// Renames a `.received` file back to `.partial`, so that the next attempt finds its pages. If a later attempt has
 /// already begun its own `.partial` file, the `.received` one is removed instead.
 pub fn keep_for_next_attempt(received: &Path) {
-    let stem = received.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let incarnation = stem.split('.').next().unwrap_or_default();
+    let file_name = received.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let incarnation = file_name.split('.').next().unwrap_or_default();
     let partial = received.with_file_name(format!("{incarnation}{PARTIAL}"));
     if rustix::fs::renameat_with(CWD, received, CWD, &partial, RenameFlags::NOREPLACE).is_err() {
         let _ = fs::remove_file(received);

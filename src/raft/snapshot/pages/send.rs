@@ -42,39 +42,39 @@ pub async fn send_pages(
     progress: &Arc<TransferProgress>,
 ) -> Result<(), LinkError> {
     for round in 1.. {
-        // Open the database at its present position, which stays held until it is released or `offered` is dropped.
+        // Open the database at its present position, which stays held until it is released or `database` is dropped.
         let replica = Arc::clone(replica);
         let header = wanted.clone();
         let offered =
             blocking(move || replica.offer(&header.name, header.incarnation, header.index)).await;
-        let mut offered = match offered {
-            Ok(offered) => offered,
+        let mut database = match database {
+            Ok(database) => database,
             Err(error) => {
                 stream.sender.send(encode(&Part::Failed(error.to_string()))).await?;
                 return Err(LinkError::new(error.to_string()));
             }
         };
         let offer = Offer {
-            header: DatabaseHeader { index: offered.index, ..wanted.clone() },
-            page_size: offered.page_size,
-            pages: u32::try_from(offered.sums.len()).unwrap_or(u32::MAX),
-            position: offered.position,
+            header: DatabaseHeader { index: database.index, ..wanted.clone() },
+            page_size: database.page_size,
+            pages: u32::try_from(database.sums.len()).unwrap_or(u32::MAX),
+            position: database.position,
         };
 
         // Offer it, and learn which pages are missing. The receiver's first comparison of a large database can take
         // long. So the position is released meanwhile, and that round cannot be a short last one.
-        let may_be_last = round > 1 || offer.bytes() <= LAST_ROUND_BYTES;
-        if !may_be_last {
-            offered.pages.release_position();
+        let keeps_position = round > 1 || offer.bytes() <= LAST_ROUND_BYTES;
+        if !keeps_position {
+            database.pages.release_position();
         }
-        send_offer(stream, &offer, &offered.sums).await?;
+        send_offer(stream, &offer, &database.sums).await?;
         let missing = receive_missing(stream, offer.pages).await?;
         let missing_bytes = missing.len() * u64::from(offer.page_size);
         let present_bytes = offer.bytes().saturating_sub(missing_bytes);
         progress.note_comparison(offer.bytes(), present_bytes, Stage::Sending);
 
         // Decide whether this round is the last.
-        let is_short = may_be_last && missing_bytes <= LAST_ROUND_BYTES;
+        let is_short = keeps_position && missing_bytes <= LAST_ROUND_BYTES;
         let last = missing_bytes == 0 || is_short || round >= ROUNDS_MAX;
         stream.sender.send(encode(&Part::Round { last })).await?;
 
@@ -82,7 +82,7 @@ pub async fn send_pages(
         let (queue, mut parts) = mpsc::channel(PARTS_AHEAD);
         let reader_progress = Arc::clone(progress);
         read_parts(queue, Some(Part::End), move |emit| {
-            read_missing(offered, &offer, &missing, last, &reader_progress, emit)
+            read_missing(database, &offer, &missing, last, &reader_progress, emit)
         });
         send_parts(&mut *stream.sender, &mut parts).await?;
         wait_round_received(stream).await?;
@@ -140,10 +140,11 @@ fn unexpected(reply: Reply) -> LinkError {
 /// Reads the missing pages of one round, and passes them to `emit` in compressed frames. SQLite's lock-byte page is
 /// skipped.
 ///
-/// In the last round, the offered position is still held, and each page is checked against its offered checksum. In any
-/// other round, this holds the database's newest position, and moves on to a newer one every [`HELD_BYTES_MAX`].
+/// In the last round, this reads at the offered position, and checks each page against its offered checksum. (If that
+/// position was released, a round is the last only if no page is missing.) In any other round, this holds the
+/// database's newest position, and moves on to a newer one every [`HELD_BYTES_MAX`].
 fn read_missing(
-    mut offered: Offered,
+    mut database: Offered,
     offer: &Offer,
     missing: &PageSet,
     is_last_round: bool,
@@ -158,16 +159,16 @@ fn read_missing(
     let mut page = Vec::new();
     let mut bytes_read_at_position = 0_u64;
     if !is_last_round {
-        offered.pages.hold_position()?;
+        database.pages.hold_position()?;
     }
     for pgno in (1..=offer.pages).filter(|pgno| *pgno != lock_byte_page && missing.contains(*pgno))
     {
-        let page_exists = offered.pages.read(pgno, &mut page)?;
+        let page_exists = database.pages.read(pgno, &mut page)?;
         if !page_exists {
             // The database has become shorter since the offer, and the next offer will say so.
             continue;
         }
-        let offered_sum = offered.sums.get(pgno as usize - 1).copied();
+        let offered_sum = database.sums.get(pgno as usize - 1).copied();
         if is_last_round && Some(page_checksum(pgno, &page).0) != offered_sum {
             let name = &offer.header.name;
             return Err(io::Error::other(format!(
@@ -182,8 +183,8 @@ fn read_missing(
         if is_frame_full {
             emit_pages(&mut numbers, &mut bytes, progress, emit)?;
             if !is_last_round && bytes_read_at_position >= HELD_BYTES_MAX {
-                offered.pages.release_position();
-                offered.pages.hold_position()?;
+                database.pages.release_position();
+                database.pages.hold_position()?;
                 bytes_read_at_position = 0;
             }
         }

@@ -8,8 +8,8 @@ use proptest::prelude::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::receive::Inbox;
-use super::receive::ReceivePermits;
+use super::inbox::Inbox;
+use super::inbox::ReceivePermits;
 use super::{PageSet, *};
 use crate::links::{LinkError, Stream};
 use crate::replica::{Offered, Pages, Replica};

@@ -1,5 +1,4 @@
-//! The running Raft node: [`RaftNode`] assembles the parts of this crate around openraft, and is the API for the other
-//! crates.
+//! The running Raft node: [`RaftNode`] is the API of this crate for the others. The `start` module assembles it.
 //!
 //! The log has two kinds of proposals. A [`Command`] is an operation on the data, such as a SQLite transaction. A
 //! [`Change`] alters the cluster's metadata, such as the *registry* of its nodes and tokens. Both are applied to the
@@ -15,10 +14,12 @@
 //!   copies.
 //! - The *witness* is a third machine without data, whose vote one node of a two-node cluster can borrow.
 
+mod start;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use openraft::ChangeMembers;
@@ -27,44 +28,27 @@ use tokio::sync::watch::Receiver;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use super::blocking::blocking;
-use super::config::{Compaction, RaftConfig};
-use super::group::elections::Elections;
-use super::group::joining::Joining;
-use super::group::read_index::ReadIndex;
-use super::group::status::{Leadership, RaftStatus};
-use super::group::view::CoreState;
-use super::group::{members, transfer};
-use super::log::Log;
-use super::log::disk::{Directory, Disk};
-use super::log::staged::StagedFiles;
-use super::membership::Membership;
-use super::network::client::Network;
-use super::network::replication_health::ReplicationHealth;
-use super::network::server::Services;
-use super::replica::{IncomingDatabase, Replica};
-use super::snapshot::database;
-use super::snapshot::staged::StagedTransfer;
-use super::types::{CommittedLeaderId, Member, Members, Proposal, entry_id};
-use super::wire::{WireEntry, WirePayload, encoded_body_len};
-use super::{ProposeError, RaftError};
-use crate::compaction::{Compactor, Pins, compact_by_size};
+use crate::compaction::Compactor;
+use crate::config::{Compaction, RaftConfig};
 use crate::endpoints::ReadIndexCall;
-use crate::group::joining::Joiner;
 use crate::group::members::{FormerVoters, bootstrap};
-use crate::group::status;
-use crate::history::History;
-use crate::history::halt::Halt;
+use crate::group::status::{Leadership, RaftStatus};
+use crate::group::view::CoreState;
+use crate::group::{members, status, transfer};
 use crate::links::Links;
-use crate::log::staged::StagedName;
-use crate::network::server::RaftHandlers;
+use crate::log::Log;
+use crate::log::staged::{StagedFiles, StagedName};
+use crate::membership::Membership;
+use crate::network::server::{RaftHandlers, Services};
+use crate::replica::{IncomingDatabase, Replica};
+use crate::snapshot::database;
 use crate::snapshot::messages::DatabaseHeader;
-use crate::snapshot::pages::Inbox;
-use crate::state_file::StateFile;
-use crate::state_machine::{AppliedState, Machine, Raft, SharedMachine};
+use crate::state_machine::{Raft, SharedMachine};
 use crate::transfer_progress::DatabaseTransfer;
-use crate::witness::{Proxy, WitnessLink};
-use litefs_py_base::{ClusterVersion, DatabaseName, EntryId, Incarnation, NodeId, panics};
+use crate::types::{CommittedLeaderId, Member, Members, Proposal};
+use crate::wire::{WireEntry, WirePayload, encoded_body_len};
+use crate::{ProposeError, RaftError};
+use litefs_py_base::{ClusterVersion, DatabaseName, EntryId, Incarnation, NodeId};
 use litefs_py_logic::cluster::{Change, Command, Fingerprint, Refused, State};
 use litefs_py_mesh::{Call, Mesh};
 use litefs_py_store::SyncTimer;
@@ -87,8 +71,8 @@ const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// 1. [`Self::start`] opens the state file and the log, and replays the entries that are known to be committed. Other
 ///    nodes are answered once the mesh has the [`Self::handlers`].
 /// 2. A node that may have lost its log is *joining*: it first asks the others, and catches up before it votes
-///    ([`Self::may_vote`]). Any other node is a full member at once. If [`RaftConfig::waits`] is set, such a member
-///    neither founds a group nor campaigns until [`Self::begin`] is called.
+///    ([`Self::may_vote`]). Any other node is a full member at once. With [`RaftConfig::defers_campaigning`], such a
+///    member neither founds a group nor campaigns until [`Self::allow_campaigning`] is called.
 /// 3. It follows or leads, as [`Self::leadership`] reports. Tasks of its own hold elections and compact the log.
 /// 4. [`Self::stop`] ends Raft and closes the log. Dropping the last clone aborts the tasks.
 ///
@@ -123,7 +107,7 @@ pub(crate) struct Inner {
     staged: Arc<dyn StagedFiles>,
     /// Makes the state durable, and purges the log.
     compactor: Arc<Compactor>,
-    /// The members with which [`RaftNode::begin`] will found the group, or `None` if it has no group to found.
+    /// The members with which [`RaftNode::allow_campaigning`] will found the group, if it has a group to found.
     first_members: Mutex<Option<Members>>,
     /// Whether this process has started without a log and without a state file.
     began_empty: bool,
@@ -173,144 +157,24 @@ impl RaftNode {
         Box::pin(Self::assemble(config, links, replica, staged))
     }
 
-    /// Opens the directory, replays the log, and starts openraft and the tasks around it.
-    async fn assemble(
-        mut config: RaftConfig,
-        links: Arc<dyn Links>,
-        replica: Arc<dyn Replica>,
-        staged: Arc<dyn StagedFiles>,
-    ) -> Result<RaftNode, RaftError> {
-        // Open the directory. `Halt::open` fails if an earlier process has halted at a fork.
-        let halt = Halt::open(&config.directory)?;
-        let io_error = |source| RaftError::Directory { path: config.directory.clone(), source };
-        let disk = Directory::new(&config.directory.join("log")).map_err(io_error)?;
-        crate::snapshot::pages::clean(&config.directory, SystemTime::now()).map_err(io_error)?;
-        let (file, content) = StateFile::open(&config.directory)?;
-
-        // Decide how far this node may take part. With an empty directory it has to join first, unless it cannot have
-        // lost a log: it has no peers, or its id was never used before.
-        let began_empty = content.is_none() && disk.list().map_err(io_error)?.is_empty();
-        let nothing_to_forget = config.peers.is_empty() || config.newcomer;
-        let joining = Joining::open(&config.directory, began_empty, nothing_to_forget);
-        let joining = Arc::new(joining.map_err(io_error)?);
-        let may_campaign = joining.is_member() && !config.waits;
-        let settings = Arc::new(config.openraft(may_campaign)?);
-        let awaits_begin = joining.is_member() && config.waits;
-        // Taking `config.bootstrap`, the first members of a new group, moves the founding from below to `begin`.
-        let first_members = if awaits_begin { config.bootstrap.take() } else { None };
-
-        // Load the state file and the log, and prepare the replay.
-        let stored = match content {
-            Some((meta, state)) => AppliedState::read(&meta, state)?,
-            None => AppliedState::default(),
-        };
-        let on_fatal = || Arc::clone(&config.on_fatal);
-        let log = Log::open(Arc::new(disk), config.log, Arc::clone(&staged), on_fatal())?;
-        align_log(&log, &stored)?;
-        // A pin keeps entries from being purged while a snapshot is sent. The network and the compactor share the pins.
-        let pins = Arc::new(Pins::default());
-        begin_replay(&replica, &stored).await?;
-        let machine = Arc::new(SharedMachine::new(Arc::clone(&replica), file, log.clone(), stored));
-
-        // Build both sides of the network, and start openraft, which replays the committed entries.
-        let proxy = Proxy::new(log.clone());
-        let services = Arc::new(Services {
-            elections: Elections::new(&config, &links, &log, &joining, &proxy, awaits_begin),
-            raft: OnceLock::new(),
-            joining: Arc::clone(&joining),
-            log: log.clone(),
-            history: History::open(&config.directory, &log, &links),
-            halt,
-            staged: StagedTransfer { links: Arc::clone(&links), files: Arc::clone(&staged) },
-            inbox: Inbox::new(&config.directory, replica, Arc::default()),
-            health: ReplicationHealth::default(),
-            pacer: Arc::default(),
-            read_index: ReadIndex::new(config.id, Arc::clone(&links)),
-            proxy,
-            witness: WitnessLink::new(&config, &machine),
-        });
-        let network = build_network(config.id, &services, &pins);
-        let raft =
-            Raft::new(config.id.0, settings, network, log.clone(), Machine(Arc::clone(&machine)))
-                .await
-                .map_err(stopped)?;
-        // Cannot fail: it is set only here.
-        let _ = services.raft.set(raft.clone());
-
-        // Start the election timer, and then either join the existing group or found a new one.
-        let mut tasks = vec![services.elections.start(&raft)];
-        if !joining.is_member() {
-            let joiner = Joiner {
-                joining,
-                raft: raft.clone(),
-                log: log.clone(),
-                links: Arc::clone(&links),
-                id: config.id,
-                peers: config.peers,
-                founded: config.founded,
-                bootstrap: config.bootstrap,
-                applied: machine.applied(),
-            };
-            tasks.push(joiner.start(on_fatal()));
-        } else if let Some(members) = config.bootstrap {
-            bootstrap(&raft, members).await?;
-        }
-
-        // Start the tasks that compact the log, report an unexpected end of openraft, and publish leader and members.
-        let compactor = Arc::new(Compactor {
-            raft: raft.clone(),
-            log: log.clone(),
-            history: Arc::clone(&services.history),
-            machine: Arc::clone(&machine),
-            pins,
-            staged: Arc::clone(&staged),
-            bounds: Mutex::new(config.compaction),
-            purge_goal: Mutex::default(),
-        });
-        let stopping = Arc::new(AtomicBool::new(false));
-        tasks.push(tokio::spawn(status::watch_end(raft.clone(), stopping.clone(), on_fatal())));
-        let compact = compact_by_size(Arc::clone(&compactor), Arc::clone(&stopping), on_fatal());
-        tasks.push(tokio::spawn(panics::watch_task(compact)));
-        let (leadership, membership, watchers) = status::start(&raft, machine.applied());
-        tasks.extend(watchers);
-        services.pacer.follow(membership.clone());
-        let inner = Inner {
-            id: config.id,
-            raft,
-            log,
-            machine,
-            links,
-            services,
-            staged,
-            compactor,
-            first_members: Mutex::new(first_members),
-            began_empty,
-            leadership,
-            membership,
-            stopping,
-            tasks,
-        };
-        Ok(RaftNode { inner: Arc::new(inner) })
-    }
-
     /// Whether this node can decide alone: it is the only voter, or would found a group of its own.
     ///
     /// # Errors
     /// Raft has stopped.
     pub fn is_alone(&self) -> BoxFuture<'_, Result<bool, RaftError>> {
         Box::pin(async move {
-            let borrowed_vote = None;
-            let voters = CoreState::read(&self.inner.raft).await?.quorum(borrowed_vote).voters();
+            let voters = CoreState::read(&self.inner.raft).await?.voting_nodes();
             let first_members = self.inner.first_members.lock();
             let founds_alone = first_members.as_ref().is_some_and(|members| members.len() == 1);
             Ok(voters == [self.inner.id].into() || (voters.is_empty() && founds_alone))
         })
     }
 
-    /// Allows a node that was started with [`RaftConfig::waits`] to found its group and to campaign.
+    /// Allows a node that was started with [`RaftConfig::defers_campaigning`] to found its group and to campaign.
     ///
     /// # Errors
     /// Raft has stopped.
+    // RENAME begin -> allow_campaigning
     pub fn begin(&self) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             // A joining node enables its elections by itself, once it has caught up.
@@ -370,8 +234,9 @@ impl RaftNode {
         self.inner.leadership.clone()
     }
 
-    /// The time since a quorum last answered this leader, or `None` if this node does not lead or no quorum has
-    /// answered yet. A leader that lost its quorum still calls itself leader, so health checks need this.
+    /// How long ago this leader sent the latest heartbeat that a quorum has answered, or `None` if it does not lead or
+    /// no quorum has answered yet. A leader that lost its quorum still calls itself leader, so health checks need this.
+    // RENAME quorum_age -> acknowledged_heartbeat_age
     pub fn quorum_age(&self) -> Option<Duration> {
         status::quorum_age(&self.inner.raft)
     }
@@ -388,6 +253,7 @@ impl RaftNode {
     }
 
     /// Notifies when a [`Change`] or a snapshot may have changed [`Self::state`]. Transactions cause no notification.
+    // RENAME changes -> metadata_changes
     pub fn changes(&self) -> Receiver<()> {
         self.inner.machine.changes.subscribe()
     }
@@ -719,6 +585,7 @@ impl RaftNode {
     }
 
     /// Why this node could not accept entries or a snapshot, if that has happened lately.
+    // RENAME failure -> replication_failure
     pub fn failure(&self) -> Option<String> {
         self.inner.services.health.failure()
     }
@@ -760,63 +627,9 @@ fn stopped(error: impl ToString) -> RaftError {
     RaftError::Stopped(error.to_string())
 }
 
-/// Builds the sending side of the network from the parts that it shares with the answering side.
-fn build_network(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
-    Network {
-        id,
-        links: Arc::clone(&services.staged.links),
-        spare_streams: Arc::clone(&services.elections.spare_streams),
-        log: services.log.clone(),
-        history: Arc::clone(&services.history),
-        joining: Arc::clone(&services.joining),
-        pacer: Arc::clone(&services.pacer),
-        pins: Arc::clone(pins),
-        transfers: Arc::clone(&services.inbox.transfers),
-        proxy: Arc::clone(&services.proxy),
-    }
-}
-
-/// Gives the replica the state on which the log is about to be replayed.
-async fn begin_replay(replica: &Arc<dyn Replica>, stored: &AppliedState) -> Result<(), RaftError> {
-    let replica = Arc::clone(replica);
-    let state = Arc::clone(&stored.state);
-    blocking(move || replica.on_replay_start(&state)).await.map_err(stopped)
-}
-
 /// The length of the entry of a command, in bytes.
 fn encoded_len(command: &Command) -> usize {
     // The clone is cheap: it shares the pages.
     let payload = WirePayload::Command(command.clone());
     encoded_body_len(&WireEntry { id: EntryId::default(), payload })
-}
-
-/// Makes the log agree with `stored`, the content of the state file. The two differ if the last process has ended after
-/// it installed a snapshot, and before it dropped the log that the snapshot replaces.
-fn align_log(log: &Log, stored: &AppliedState) -> Result<(), RaftError> {
-    let last_applied = stored.applied.as_ref().map(entry_id);
-    // If the log is purged beyond the state file, the entries between the two are lost.
-    if let Some(purged) = log.purged()
-        && last_applied.is_none_or(|entry| entry.index < purged.index)
-    {
-        let state = last_applied.map(|entry| entry.index);
-        return Err(RaftError::Gap { purged: purged.index, state });
-    }
-    let Some(last_applied) = last_applied else { return Ok(()) };
-    log.state_is_durable(last_applied.index);
-
-    // The two agree if the state file's last entry is in the log, or is the last one that was purged from it.
-    let agrees =
-        log.id_at(last_applied.index).or(log.purged()).is_some_and(|id| id == last_applied);
-    if !agrees {
-        // Empty the log, and let it continue after `last_applied`. No committed entry is lost: either the log ends
-        // before that entry, or it contradicts that committed entry, and then its later entries were never committed
-        // either.
-        tracing::info!(
-            state = ?last_applied,
-            "the Raft log is older than the state file and continues after it"
-        );
-        log.truncate_after(log.purged()).map_err(stopped)?;
-        log.purge(last_applied).map_err(stopped)?;
-    }
-    Ok(())
 }
