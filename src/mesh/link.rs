@@ -213,8 +213,8 @@ impl Reconnector {
     }
 
     /// Looks for the peer at the address that it has announced or that the configuration has, if that differs from the
-    /// one in the Raft log. Returns whether it is there, and then uses that address. This is needed because when all
-    /// nodes have moved, there is no quorum that could write the new addresses to the log.
+    /// one in the Raft log. Returns whether it was newly found there, and then uses that address. This is needed because
+    /// when all nodes have moved, there is no quorum that could write the new addresses to the log.
     async fn try_other_address(&self) -> bool {
         let elsewhere = self.shared.fallback_addresses.borrow().get(&self.peer.id).cloned();
         let Some(address) = elsewhere.filter(|address| *address != self.peer.address) else {
@@ -223,10 +223,7 @@ impl Reconnector {
         let there = Peer { address, ..self.peer.clone() };
         let answer = Dialer(&self.shared).probe(&there).await;
         let is_there = answer.is_ok_and(|answer| answer.verdict.is_ok());
-        if is_there {
-            self.resolved.switch_to(&there.address);
-        }
-        is_there
+        is_there && self.resolved.switch_to(&there.address)
     }
 
     /// Sets the state, and sends an event if its kind has changed. Returns whether it has.

@@ -31,9 +31,9 @@ pub struct Resolved {
 }
 
 impl Resolved {
-    /// Records that the peer has answered at this address, which is used from now on.
-    pub fn switch_to(&self, address: &str) {
-        self.found_at.lock().replace(address.to_owned());
+    /// Records that the peer has answered at this address, which is used from now on. Returns whether that is news.
+    pub fn switch_to(&self, address: &str) -> bool {
+        self.found_at.lock().replace(address.to_owned()).as_deref() != Some(address)
     }
 
     /// The `host:port` at which to look for the peer.
@@ -162,6 +162,14 @@ pub fn open_port_with(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A link skips its back-off only for news. Otherwise it would redial a peer that it refuses without a pause.
+    #[test]
+    fn an_address_is_news_only_once() {
+        let addresses = Resolved::default();
+        let are_news = ["a:1", "a:1", "b:1"].map(|address| addresses.switch_to(address));
+        assert_eq!(are_news, [true, false, true]);
+    }
 
     #[test]
     fn all_addresses_include_ipv6_unless_the_node_is_known_by_an_ipv4_address() {
