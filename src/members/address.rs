@@ -55,7 +55,7 @@ fn refused(why: String) -> Result<(), MemberRefusal> {
 }
 
 impl MembershipManager {
-    /// On the leader: changes a member's address. The caller holds `change_lock`, the lock that allows one change at a time.
+    /// On the leader: changes a member's address. The caller holds `change_lock`, which allows one change at a time.
     pub(super) async fn set_address(
         &self,
         name: &str,

@@ -89,7 +89,7 @@ impl MembershipManager {
             ca.sign(&request.name, &request.request_pem, validity).map_err(|e| refused(&e))?;
 
         // Add the node to the registry, unless an earlier attempt has done so.
-        let members = self.roster.now();
+        let roster = self.roster.now();
         let node = match token.state {
             // The same key has used this token under the same name, so the first answer was lost. The node keeps its
             // id.
@@ -99,7 +99,7 @@ impl MembershipManager {
                 node
             }
             _ => {
-                if let Some(other) = members.by_name(&request.name) {
+                if let Some(other) = roster.by_name(&request.name) {
                     let is_leaving = state
                         .registry()
                         .nodes()
@@ -109,8 +109,8 @@ impl MembershipManager {
                     return Err(refused(&format!("{}{advice}", Refused::NameTaken)));
                 }
                 // `None` says that the address is for a new member, and not for one that moves.
-                address::check(&members, None, &request.address)?;
-                let node = self.next_node_id(&members);
+                address::check(&roster, None, &request.address)?;
+                let node = self.next_node_id(&roster);
                 let change = Change::Admit {
                     token: request.token_id.clone(),
                     key_sha256,
@@ -154,8 +154,8 @@ impl MembershipManager {
         if !self.leads() {
             return Err(MemberRefusal::NoLeader("this node does not lead; ask the leader".into()));
         }
-        let members = self.roster.now();
-        let member = members.members.get(&from).ok_or_else(|| refused("you are not a member"))?;
+        let roster = self.roster.now();
+        let member = roster.members.get(&from).ok_or_else(|| refused("you are not a member"))?;
         let state = self.raft.state();
         let authority = state.registry().authority();
         let authority =

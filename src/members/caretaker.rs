@@ -54,11 +54,11 @@ const ANNOUNCED_FILE: &str = "address";
 /// Keeps the roster and the mesh up to date with the log's list of members. Runs until the node stops.
 pub async fn follow_members(manager: Arc<MembershipManager>, arbiter: Arc<Arbiter>) {
     let mut changes = manager.raft.membership();
-    let members = manager.roster.now();
+    let member_list = manager.roster.now();
     // `save_founding_file` writes the members beside the certificate. If the data directory is ever lost, that file
     // lets the node find them, and keeps it from founding a second cluster.
-    if members.index.is_some() && manager.raft.applied().borrow().is_some() {
-        founding::remember(&manager.config, &members);
+    if member_list.index.is_some() && manager.raft.applied().borrow().is_some() {
+        founding::remember(&manager.config, &member_list);
     }
     // This remembers since when an unknown node is being refused, so that the error is logged only once.
     let mut refusal = StrangerRefusal::default();
@@ -97,12 +97,12 @@ async fn follow_log_once(manager: &MembershipManager, arbiter: &Arbiter) {
 
 /// Connects to the members that the roster has gained since it was `before`, and disconnects those that it has lost.
 async fn act_on_roster(manager: &MembershipManager, arbiter: &Arbiter, before: &MemberList) {
-    let members = manager.roster.now();
-    if members.index.is_some() {
-        founding::remember(&manager.config, &members);
+    let member_list = manager.roster.now();
+    if member_list.index.is_some() {
+        founding::remember(&manager.config, &member_list);
     }
     tell_mesh(manager);
-    let gone = before.members.keys().filter(|id| !members.members.contains_key(id));
+    let gone = before.members.keys().filter(|id| !member_list.members.contains_key(id));
     let gone: Vec<NodeId> = gone.copied().filter(|id| *id != manager.own_id).collect();
     if manager.leads() {
         // Tell the removed nodes of their removal now, before `set_peers` closes the connections to them.
@@ -110,7 +110,7 @@ async fn act_on_roster(manager: &MembershipManager, arbiter: &Arbiter, before: &
             gone.iter().map(|id| RemovedCall::call(&manager.mesh, *id, &(), REMOVED_TIMEOUT));
         futures::future::join_all(calls).await;
     }
-    if let Err(error) = manager.mesh.set_peers(members.peers()) {
+    if let Err(error) = manager.mesh.set_peers(member_list.peers()) {
         tracing::error!(%error, "cannot connect to the members that the log lists");
     }
     for id in gone {
@@ -130,13 +130,17 @@ fn removed_members(manager: &MembershipManager) -> BTreeMap<NodeId, String> {
 /// Tells the mesh what it has to exchange with other nodes when they connect: the log index of this node's list of
 /// members, the removed members, and the cluster's version.
 pub fn tell_mesh(manager: &MembershipManager) {
-    let members = manager.roster.now();
+    let member_list = manager.roster.now();
     let applied = manager.raft.applied().borrow().map(|entry| entry.index);
     // Other nodes take the index as proof that this node is a member, so it is passed on only once its entry is
     // applied. Before that, the entry may never be committed.
-    let index = members.index.filter(|index| applied.is_some_and(|applied| applied >= *index));
+    let index = member_list.index.filter(|index| applied.is_some_and(|applied| applied >= *index));
     let version = manager.raft.cluster_version();
-    manager.mesh.set_log_members(LogMembers { index, removed: members.removed.clone(), version });
+    manager.mesh.set_log_members(LogMembers {
+        index,
+        removed: member_list.removed.clone(),
+        version,
+    });
 }
 
 /// Waits until another member says that this node was removed, and then tells the node to stop. A node that was away
@@ -192,7 +196,7 @@ pub async fn maintain_membership(manager: Arc<MembershipManager>) {
             continue;
         }
         adopt_configured_ca(&manager).await;
-        // `change_lock` allows one change of the members at a time. If an operator's request holds it, this round is skipped.
+        // If an operator's request holds the lock, this round is skipped.
         if let Ok(_one_change) = manager.change_lock.try_lock() {
             // `reconcile` brings Raft's membership into line with the registry.
             if let Err(error) = manager.reconcile().await {
@@ -266,10 +270,10 @@ async fn compare_clocks(manager: &MembershipManager) {
 async fn announce_address(manager: &MembershipManager) -> Result<bool, MemberRefusal> {
     let MembershipManager { own_id, config, mesh, roster, .. } = manager;
     let configured = config.members.iter().find(|member| member.id == config.node.id);
-    let members = roster.now();
+    let member_list = roster.now();
     let Some(configured) = configured else { return Ok(false) };
-    let Some(listed) = members.members.get(own_id) else { return Ok(false) };
-    if members.index.is_none() {
+    let Some(listed) = member_list.members.get(own_id) else { return Ok(false) };
+    if member_list.index.is_none() {
         return Ok(false);
     }
     let path = config.data_dir.join(ANNOUNCED_FILE);

@@ -53,7 +53,7 @@ enum Addition {
 impl MembershipManager {
     /// Registers a witness, once the members have reached it.
     ///
-    /// The caller holds `change_lock`, the lock that allows one change of the members at a time.
+    /// The caller holds `change_lock`, which allows one change of the members at a time.
     pub(super) async fn add_witness(
         &self,
         address: String,

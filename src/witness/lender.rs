@@ -33,7 +33,7 @@ pub(crate) const WRITE_INTERVAL: Duration = Duration::from_secs(8);
 
 /// The witness's state in memory, which answers the requests of the nodes.
 pub struct Lender {
-    /// The present record. What the witness has learned from the nodes' reports may not be on the disk yet. A swap always is.
+    /// The present record. Each swap is on the disk, but what the nodes have reported may not be yet.
     record: WitnessRecord,
     callers: Callers,
     /// Whether the record had a voter id when the witness started, that is, whether the witness was a voter of a cluster.

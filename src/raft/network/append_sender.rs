@@ -158,14 +158,11 @@ async fn prime_shortcut(
     first: &AppendEntriesRequest<Types>,
 ) -> Result<(), LinkError> {
     // A request with a single entry is as cheap as these questions, so they would save nothing.
-    if first.entries.len() < 2 {
-        return Ok(());
-    }
+    let [first_entry, _second_entry, ..] = first.entries.as_slice() else { return Ok(()) };
     let vote = WireVote::from_openraft(&first.vote);
     // A candidate before the request's entries could not shorten it.
-    let first_index = first.entries[0].log_id.index;
     let mut candidates = shortcut.candidates.clone();
-    candidates.retain(|candidate| candidate.index >= first_index);
+    candidates.retain(|candidate| candidate.index >= first_entry.log_id.index);
     for previous in candidates.iter().copied().map(Some) {
         let request =
             WireAppend { vote, previous, commit: None, entries: Vec::new(), quiet: false };

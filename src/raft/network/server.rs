@@ -240,7 +240,7 @@ impl Services {
         if witness_id.is_none() || witness_id == self.proxy.voter() {
             return Ok(());
         }
-        // The witness's record names the holder. A record for another voter id proves nothing, so the joiner is refused too.
+        // The witness's record names the holder. One for another voter id proves nothing, and also refuses.
         let record = self.witness.read_record().await.map_err(HandlerError::failed)?.record;
         if record.voter == witness_id && record.holder != Some(NodeId(joiner)) {
             return Ok(());

@@ -13,7 +13,7 @@ use super::{Inner, RaftNode, stopped};
 use crate::RaftError;
 use crate::blocking::blocking;
 use crate::compaction::{Compactor, Pins, compact_by_size};
-use crate::config::RaftConfig;
+use crate::config::{Compaction, RaftConfig};
 use crate::group::elections::Elections;
 use crate::group::joiner::Joiner;
 use crate::group::joining::Joining;
@@ -49,6 +49,18 @@ enum StartMode {
     Active,
 }
 
+impl StartMode {
+    fn new(joining: &Joining, config: &RaftConfig) -> Self {
+        if !joining.is_member() {
+            Self::Join
+        } else if config.waits {
+            Self::Deferred
+        } else {
+            Self::Active
+        }
+    }
+}
+
 impl RaftNode {
     pub(super) async fn assemble(
         config: RaftConfig,
@@ -69,13 +81,7 @@ impl RaftNode {
         let nothing_to_forget = config.peers.is_empty() || config.newcomer;
         let joining = Joining::open(&config.directory, began_empty, nothing_to_forget);
         let joining = Arc::new(joining.map_err(io_error)?);
-        let mode = if !joining.is_member() {
-            StartMode::Join
-        } else if config.waits {
-            StartMode::Deferred
-        } else {
-            StartMode::Active
-        };
+        let mode = StartMode::new(&joining, &config);
         let settings = Arc::new(config.openraft(mode == StartMode::Active)?);
 
         // Load the state file and the log, and prepare the replay.
@@ -92,16 +98,10 @@ impl RaftNode {
         let machine = Arc::new(SharedMachine::new(Arc::clone(&replica), file, log.clone(), stored));
 
         // Build both sides of the network, and start openraft, which replays the committed entries.
+        let is_deferred = mode == StartMode::Deferred;
         let proxy = Proxy::new(log.clone());
         let services = Arc::new(Services {
-            elections: Elections::new(
-                &config,
-                &links,
-                &log,
-                &joining,
-                &proxy,
-                mode == StartMode::Deferred,
-            ),
+            elections: Elections::new(&config, &links, &log, &joining, &proxy, is_deferred),
             raft: OnceLock::new(),
             joining: Arc::clone(&joining),
             log: log.clone(),
@@ -150,16 +150,7 @@ impl RaftNode {
         }
 
         // Start the tasks that compact the log, report an unexpected end of openraft, and publish leader and members.
-        let compactor = Arc::new(Compactor {
-            raft: raft.clone(),
-            log: log.clone(),
-            history: Arc::clone(&services.history),
-            machine: Arc::clone(&machine),
-            pins,
-            staged: Arc::clone(&staged),
-            bounds: Mutex::new(config.compaction),
-            purge_goal: Mutex::default(),
-        });
+        let compactor = build_compactor(&raft, &services, &machine, pins, config.compaction);
         let stopping = Arc::new(AtomicBool::new(false));
         tasks.push(tokio::spawn(status::watch_end(raft.clone(), stopping.clone(), on_fatal())));
         let compact = compact_by_size(Arc::clone(&compactor), Arc::clone(&stopping), on_fatal());
@@ -201,6 +192,25 @@ fn build_network(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
         transfers: Arc::clone(&services.inbox.transfers),
         proxy: Arc::clone(&services.proxy),
     }
+}
+
+fn build_compactor(
+    raft: &Raft,
+    services: &Services,
+    machine: &Arc<SharedMachine>,
+    pins: Arc<Pins>,
+    bounds: Compaction,
+) -> Arc<Compactor> {
+    Arc::new(Compactor {
+        raft: raft.clone(),
+        log: services.log.clone(),
+        history: Arc::clone(&services.history),
+        machine: Arc::clone(machine),
+        pins,
+        staged: Arc::clone(&services.staged.files),
+        bounds: Mutex::new(bounds),
+        purge_goal: Mutex::default(),
+    })
 }
 
 /// Gives the replica the state on which the log is about to be replayed.

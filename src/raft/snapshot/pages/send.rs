@@ -45,7 +45,7 @@ pub async fn send_pages(
         // Open the database at its present position, which stays held until it is released or `database` is dropped.
         let replica = Arc::clone(replica);
         let header = wanted.clone();
-        let offered =
+        let database =
             blocking(move || replica.offer(&header.name, header.incarnation, header.index)).await;
         let mut database = match database {
             Ok(database) => database,
