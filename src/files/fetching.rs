@@ -4,14 +4,17 @@
 //! was down or slow misses some. The *tree*, the replicated SQLite database of all ordinary files, has a row for each
 //! block, and numbers the blocks in the order in which files first used them (their *publication*).
 //!
-//! Once a second, [`Fetcher::fetch_blocks`] runs a round:
+//! Once a second, [`Fetcher::run_round`] retries the earlier failures, fetches the blocks after its *cursor* (the
+//! publication number up to which it has got), and counts what is still missing for `litefs-py status`. Other nodes ask
+//! for the cursor before they change the Raft voters, so that the new voters have all blocks.
 //!
-//! 1. It fetches again the blocks that are damaged on this disk, and retries those that have *failed* before.
-//! 2. It fetches the blocks after its *cursor*, the publication number up to which it has got, and advances the cursor.
-//! 3. A failed block is *absent* if no node and no backup has provided it. The round finds the files that use absent
-//!    blocks, and counts the missing bytes for `litefs-py status`.
+//! Each of these sets of blocks is a part of the one above it:
 //!
-//! Other nodes ask for the cursor before they change the Raft voters, so that the new voters have all blocks.
+//! | A block is | If |
+//! |---|---|
+//! | *Missing* | It is not on this node's disk, or is damaged there |
+//! | *Failed* | The fetcher has got to it, and has not been able to fetch it yet |
+//! | *Absent* | No node and no backup has provided it: it is *lost*, or one that may have it is *unreachable* |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,285 +39,6 @@ const FETCHES_AT_ONCE: usize = 4;
 
 /// [`Fetcher::count_blocks`] looks for this many blocks after the cursor on the disk. Later ones count as missing.
 const LOOKUPS_MAX: i64 = 2048;
-
-/// The state that the fetching job keeps from one round to the next.
-#[derive(Default)]
-pub(crate) struct FetchRounds {
-    /// When failed blocks were last retried.
-    retried: Option<Instant>,
-    search: Option<Search>,
-}
-
-/// The last search for the files that use absent blocks, with the blocks and the tree's position at that time.
-struct Search {
-    blocks: BTreeSet<BlockId>,
-    position: Position,
-    /// The earliest time of the next search, chosen so that searches take at most a tenth of the time.
-    next: Instant,
-}
-
-/// Brings the published blocks to this node's disk, and knows which are missing.
-pub struct Fetcher {
-    tree: Arc<Tree>,
-    fetched: Mutex<FetchProgress>,
-    /// The result of the last count.
-    status: Mutex<BlockStatus>,
-}
-
-impl Fetcher {
-    pub(crate) fn new(tree: &Arc<Tree>) -> Self {
-        Self { tree: Arc::clone(tree), fetched: Mutex::default(), status: Mutex::default() }
-    }
-
-    /// Calls `visit` with batches of the blocks that were published after `cursor`, each with its publication number.
-    fn for_published(
-        &self,
-        mut cursor: i64,
-        mut visit: impl FnMut(&[(i64, Block)]) -> Result<()>,
-    ) -> Result<()> {
-        loop {
-            let rows =
-                self.tree.read(|tables| tables.blocks().published_after(cursor, ROWS_AT_ONCE))?;
-            let Some((last, _)) = rows.last() else { return Ok(()) };
-            if self.tree.is_stopped() {
-                return Ok(());
-            }
-            cursor = *last;
-            visit(&rows)?;
-        }
-    }
-
-    /// Runs one round of fetching. Blocks the calling thread.
-    pub(crate) fn fetch_blocks(&self, rounds: &mut FetchRounds) -> Result<()> {
-        // The position (transaction id and checksum) changes with each commit to the tree.
-        let position = self.tree.position();
-        if !self.tree.exists() || self.has_all_blocks() {
-            return Ok(());
-        }
-        self.fetched.lock().complete_at = None;
-        // The status is updated even if fetching has failed, so that error is returned only afterwards.
-        let round = self.fetch_published(rounds);
-        self.find_unreadable_files(&mut rounds.search)?;
-        self.count_blocks()?;
-        round?;
-        let mut fetched = self.fetched.lock();
-        fetched.complete_at = fetched.failed.is_empty().then_some(position);
-        Ok(())
-    }
-
-    /// Fetches the damaged blocks and those that are due for a retry, and then all blocks after the cursor.
-    fn fetch_published(&self, rounds: &mut FetchRounds) -> Result<()> {
-        let store = &self.tree.blocks.store;
-        // Choose the blocks to fetch again. A newly damaged one is fetched at once. Failed ones are retried twelve
-        // times within the time for which an unused block is kept, which is every 10 s by default.
-        let is_retry_due = rounds.retried.is_none_or(|at| at.elapsed() >= self.tree.expiry / 12);
-        let mut again = Vec::new();
-        let failed = self.fetched.lock().failed.clone();
-        let damaged: BTreeSet<BlockId> = store.damaged().into_iter().collect();
-        for id in &failed | &damaged {
-            let row = self.tree.read(|tables| tables.blocks().get(id))?;
-            match row.filter(|block| !store.has(block)) {
-                // The block has been deleted from the tree, or has arrived meanwhile.
-                None => {
-                    self.fetched.lock().forget(id);
-                    store.forget_damage(id);
-                }
-                // It counts as failed until it is here, so that this node does not look complete to the others.
-                Some(block) if is_retry_due || !failed.contains(&id) => {
-                    self.fetched.lock().failed.insert(id);
-                    again.push(block);
-                }
-                Some(_) => {}
-            }
-        }
-        // The cursor stays during these fetches, but what the other nodes are told depends on the failed blocks too.
-        let cursor = self.fetched.lock().cursor;
-        self.report_progress(cursor);
-        for blocks in again.chunks(FETCHES_AT_ONCE) {
-            rounds.retried = Some(Instant::now());
-            self.fetch_some(blocks)?;
-            self.report_progress(cursor);
-        }
-        self.for_published(cursor, |rows| {
-            // Step over the blocks that are here one by one, so that the cursor passes them even if the next fetch
-            // returns an error. From the first one that is missing, fetch a few at a time.
-            let mut rest = rows;
-            while let Some((number, block)) = rest.first() {
-                if store.has(block) {
-                    self.report_progress(*number);
-                    rest = &rest[1..];
-                    continue;
-                }
-                let batch;
-                (batch, rest) = rest.split_at(rest.len().min(FETCHES_AT_ONCE));
-                let blocks = batch.iter().map(|(_, block)| *block);
-                let missing: Vec<_> = blocks.filter(|block| !store.has(block)).collect();
-                self.fetch_some(&missing)?;
-                self.report_progress(batch.last().map_or(*number, |(last, _)| *last));
-            }
-            Ok(())
-        })
-    }
-
-    /// Fetches one block now, outside of the rounds. If nobody provides it, [`Self::block_status`] shows a problem
-    /// before this returns. Blocks the calling thread.
-    pub fn fetch_block(&self, block: &Block) -> std::result::Result<Content, BlockError> {
-        let content = block_on(self.tree.blocks.fetch(*block, self.tree.quorums()));
-        if let Some(absence) = content.as_ref().err().and_then(BlockError::absence) {
-            let is_first_absence = self.fetched.lock().absent.is_empty();
-            self.fetched.lock().note_failure(block.id, Some(absence));
-            // If other blocks were absent already, the status shows that, and the next round corrects its numbers.
-            if is_first_absence && let Err(error) = self.count_blocks() {
-                tracing::debug!(%error, "the fetcher's next round counts the blocks");
-            }
-        }
-        content
-    }
-
-    /// Moves the cursor, and sets the progress that other nodes are told. They are told 0 while this node has failed to
-    /// fetch a block that another node may have.
-    fn report_progress(&self, cursor: i64) {
-        let mut fetched = self.fetched.lock();
-        fetched.cursor = cursor;
-        let is_complete = !fetched.lacks_blocks_of_others();
-        self.tree.blocks.progress.store(if is_complete { cursor } else { 0 }, Ordering::Release);
-    }
-
-    /// Fetches these blocks at the same time, and notes each failure. It returns an error only for a cause that would
-    /// stop any other fetch too, such as a full disk or no quorum.
-    fn fetch_some(&self, blocks: &[Block]) -> Result<()> {
-        if blocks.is_empty() {
-            return Ok(());
-        }
-        let shared_blocks = &self.tree.blocks;
-        shared_blocks.store.check_room()?;
-        if !self.tree.databases.cluster().has_recent_quorum() {
-            // This is the general error for a cluster that is unavailable for now.
-            return Err(FileError::stopping());
-        }
-        let fetches = blocks.iter().map(|block| shared_blocks.fetch(*block, self.tree.quorums()));
-        for (block, fetched) in blocks.iter().zip(block_on(join_all(fetches))) {
-            if fetched.is_ok() && shared_blocks.store.has(block) {
-                self.fetched.lock().forget(block.id);
-                continue;
-            }
-            // The cluster may have deleted the block, in an entry that this node has not applied yet. That is no
-            // failure.
-            block_on(self.tree.catch_up());
-            if self.tree.read(|tables| tables.blocks().get(block.id))?.is_none() {
-                self.fetched.lock().forget(block.id);
-                continue;
-            }
-            let absence = fetched.err().and_then(|error| error.absence());
-            self.fetched.lock().note_failure(block.id, absence);
-        }
-        Ok(())
-    }
-
-    /// Updates the list of the files that use absent blocks, and logs new ones. No index leads from a block to its
-    /// files, so this reads the rows of all files, and is rate-limited.
-    fn find_unreadable_files(&self, last: &mut Option<Search>) -> Result<()> {
-        let blocks: BTreeSet<_> = self.fetched.lock().absent.keys().copied().collect();
-        let position = self.tree.position();
-        let began = Instant::now();
-        let is_due = |last: &Search| {
-            began >= last.next && (last.blocks != blocks || last.position != position)
-        };
-        // Without absent blocks there is nothing to read, so the list is cleared at once.
-        if !blocks.is_empty() && !last.as_ref().is_none_or(is_due) {
-            return Ok(());
-        }
-        // Read the files in batches, in the order of their ids, of which the root's is the lowest. `None` is the end.
-        let mut unreadable = BTreeSet::new();
-        let mut last_examined = (!blocks.is_empty()).then_some(ROOT);
-        while let Some(after) = last_examined {
-            let paths;
-            (paths, last_examined) = self
-                .tree
-                .read(|tables| tables.contents().paths_with_blocks(&blocks, after, ROWS_AT_ONCE))?;
-            unreadable.extend(paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
-        }
-        *last = Some(Search { blocks, position, next: began + began.elapsed() * 10 });
-        let known =
-            std::mem::replace(&mut self.fetched.lock().unreadable_files, unreadable.clone());
-        for path in unreadable.difference(&known) {
-            tracing::error!(?path, "a part of a file cannot be read");
-        }
-        Ok(())
-    }
-
-    /// Returns the result of the last [`Self::count_blocks`], from memory.
-    pub fn block_status(&self) -> BlockStatus {
-        self.status.lock().clone()
-    }
-
-    /// Whether the fetcher has found nothing missing, and neither the tree nor a block has changed since.
-    fn has_all_blocks(&self) -> bool {
-        let position = self.tree.position();
-        self.fetched.lock().complete_at == Some(position)
-            && self.tree.blocks.store.damaged().is_empty()
-    }
-
-    /// Counts the bytes of the blocks that this node lacks, and stores the result for [`Self::block_status`]. Blocks
-    /// the calling thread, but does not wait for a round of fetching, which a slow link can hold up.
-    ///
-    /// A published block counts as missing unless it was seen on the disk, so that a node that was just wiped does not
-    /// look complete.
-    pub fn count_blocks(&self) -> Result<BlockStatus> {
-        if !self.tree.exists() {
-            return Ok(BlockStatus::default());
-        }
-        if self.has_all_blocks() {
-            return Ok(self.block_status());
-        }
-        let store = &self.tree.blocks.store;
-        // This lock is held to the end, which also keeps an earlier count from replacing a later one.
-        let fetched = self.fetched.lock();
-        let format = self.tree.stored_format()?;
-        let count = |tables: &Tables<'_>| {
-            let mut status = BlockStatus {
-                format,
-                bytes: tables.blocks().totals()?.bytes,
-                ..BlockStatus::default()
-            };
-            // The candidates are the next blocks after the cursor. All that follow those count as missing without a
-            // look.
-            let mut rows = tables.blocks().published_after(fetched.cursor, LOOKUPS_MAX)?;
-            if let Some((last, _)) = rows.last() {
-                status.missing_bytes = tables.blocks().bytes_published_after(*last)?;
-            }
-            // Further candidates are the failed and the damaged blocks that the cursor has passed. The publication
-            // number 0 means that no file has used a block yet.
-            for id in &fetched.failed | &store.damaged().into_iter().collect() {
-                let row = tables.blocks().with_ids(id..id + 1, 1)?.pop();
-                rows.extend(row.filter(|(number, _)| (1..=fetched.cursor).contains(number)));
-            }
-            // Count each candidate that is not on the disk. An absent one that a file uses also counts as lost or
-            // unreachable.
-            for (_, block) in rows.iter().filter(|(_, block)| !store.has(block)) {
-                let absence = fetched.absent.get(&block.id);
-                let is_needed = absence.is_some() && tables.blocks().is_used(block.id)?;
-                match absence {
-                    // Nobody has it, and nobody needs it. A restored cluster has the rows of such blocks until they
-                    // expire.
-                    Some(Absence::Lost) if !is_needed => continue,
-                    Some(Absence::Lost) => status.lost_bytes += block.bytes,
-                    Some(_) if is_needed => status.unreachable_bytes += block.bytes,
-                    Some(_) | None => {}
-                }
-                status.missing_bytes += block.bytes;
-            }
-            if status.lost_bytes + status.unreachable_bytes > 0 {
-                let first = fetched.unreadable_files.iter().take(BlockStatus::FILES_MAX);
-                status.unreadable_files = first.cloned().collect();
-            }
-            Ok(status)
-        };
-        let status = self.tree.read(count)?;
-        self.status.lock().clone_from(&status);
-        Ok(status)
-    }
-}
 
 /// How far this node has got with fetching blocks.
 #[derive(Default)]
@@ -354,20 +78,326 @@ impl FetchProgress {
     }
 }
 
+/// The state that the fetching job keeps from one round to the next.
+#[derive(Default)]
+pub(crate) struct FetchRounds {
+    /// When failed blocks were last retried.
+    retried: Option<Instant>,
+    search: Option<Search>,
+}
+
+/// The last search for the files that use absent blocks, with the blocks and the tree's position at that time.
+struct Search {
+    blocks: BTreeSet<BlockId>,
+    position: Position,
+    /// The earliest time of the next search, chosen so that searches take at most a tenth of the time.
+    next: Instant,
+}
+
+/// How a block that is not on the disk counts in the status.
+enum Shortfall {
+    /// Nobody has it, and no file uses it. A restored cluster has the rows of such blocks until they expire.
+    Ignored,
+    OnlyMissing,
+    Lost,
+    Unreachable,
+}
+
+impl Shortfall {
+    fn classify(tables: &Tables<'_>, block: BlockId, absence: Option<&Absence>) -> Result<Self> {
+        let Some(absence) = absence else { return Ok(Self::OnlyMissing) };
+        let is_used = tables.blocks().is_used(block)?;
+        Ok(match absence {
+            Absence::Lost if is_used => Self::Lost,
+            Absence::Lost => Self::Ignored,
+            Absence::Unreachable | Absence::BackupFails if is_used => Self::Unreachable,
+            Absence::Unreachable | Absence::BackupFails => Self::OnlyMissing,
+        })
+    }
+}
+
+/// Brings the published blocks to this node's disk, and knows which are missing.
+pub struct Fetcher {
+    tree: Arc<Tree>,
+    progress: Mutex<FetchProgress>,
+    /// The result of the last count.
+    status: Mutex<BlockStatus>,
+}
+
+impl Fetcher {
+    pub(crate) fn new(tree: &Arc<Tree>) -> Self {
+        Self { tree: Arc::clone(tree), progress: Mutex::default(), status: Mutex::default() }
+    }
+
+    /// Runs one round of fetching. Blocks the calling thread.
+    pub(crate) fn run_round(&self, rounds: &mut FetchRounds) -> Result<()> {
+        // The position (transaction id and checksum) changes with each commit to the tree.
+        let position = self.tree.position();
+        if !self.tree.exists() || self.has_all_blocks() {
+            return Ok(());
+        }
+        self.progress.lock().complete_at = None;
+        // The status is updated even if fetching has failed, so that error is returned only afterwards.
+        let round = self.retry_failed(rounds).and_then(|()| self.fetch_after_cursor());
+        self.find_unreadable_files(&mut rounds.search)?;
+        self.count_blocks()?;
+        round?;
+        let mut progress = self.progress.lock();
+        progress.complete_at = progress.failed.is_empty().then_some(position);
+        Ok(())
+    }
+
+    /// Fetches the damaged blocks, and the failed ones if a retry is due.
+    fn retry_failed(&self, rounds: &mut FetchRounds) -> Result<()> {
+        let store = &self.tree.blocks.store;
+        // Choose the blocks to fetch again. A newly damaged one is fetched at once. Failed ones are retried twelve
+        // times within the time for which an unused block is kept, which is every 10 s by default.
+        let is_retry_due = rounds.retried.is_none_or(|at| at.elapsed() >= self.tree.expiry / 12);
+        let mut again = Vec::new();
+        let failed = self.progress.lock().failed.clone();
+        let damaged: BTreeSet<BlockId> = store.damaged().into_iter().collect();
+        for id in &failed | &damaged {
+            let row = self.tree.read(|tables| tables.blocks().get(id))?;
+            match row.filter(|block| !store.has(block)) {
+                // The block has been deleted from the tree, or has arrived meanwhile.
+                None => {
+                    self.progress.lock().forget(id);
+                    store.forget_damage(id);
+                }
+                // It counts as failed until it is here, so that this node does not look complete to the others.
+                Some(block) if is_retry_due || !failed.contains(&id) => {
+                    self.progress.lock().failed.insert(id);
+                    again.push(block);
+                }
+                Some(_) => {}
+            }
+        }
+        self.share_progress(&self.progress.lock());
+        for blocks in again.chunks(FETCHES_AT_ONCE) {
+            rounds.retried = Some(Instant::now());
+            self.fetch_batch(blocks)?;
+            self.share_progress(&self.progress.lock());
+        }
+        Ok(())
+    }
+
+    fn fetch_after_cursor(&self) -> Result<()> {
+        let store = &self.tree.blocks.store;
+        let cursor = self.progress.lock().cursor;
+        self.for_published(cursor, |rows| {
+            // Step over the blocks that are here one by one, so that the cursor passes them even if the next fetch
+            // returns an error. From the first one that is missing, fetch a few at a time.
+            let mut rest = rows;
+            while let Some((number, block)) = rest.first() {
+                if store.has(block) {
+                    self.advance_cursor(*number);
+                    rest = &rest[1..];
+                    continue;
+                }
+                let batch;
+                (batch, rest) = rest.split_at(rest.len().min(FETCHES_AT_ONCE));
+                let blocks = batch.iter().map(|(_, block)| *block);
+                let missing: Vec<_> = blocks.filter(|block| !store.has(block)).collect();
+                self.fetch_batch(&missing)?;
+                self.advance_cursor(batch.last().map_or(*number, |(last, _)| *last));
+            }
+            Ok(())
+        })
+    }
+
+    /// Calls `visit` with batches of the blocks that were published after `cursor`, each with its publication number.
+    fn for_published(
+        &self,
+        mut cursor: i64,
+        mut visit: impl FnMut(&[(i64, Block)]) -> Result<()>,
+    ) -> Result<()> {
+        loop {
+            let rows =
+                self.tree.read(|tables| tables.blocks().published_after(cursor, ROWS_AT_ONCE))?;
+            let Some((last, _)) = rows.last() else { return Ok(()) };
+            if self.tree.is_stopped() {
+                return Ok(());
+            }
+            cursor = *last;
+            visit(&rows)?;
+        }
+    }
+
+    /// Fetches one block now, outside of the rounds. If nobody provides it, [`Self::block_status`] shows a problem
+    /// before this returns. Blocks the calling thread.
+    // RENAME fetch_block -> fetch_now
+    pub fn fetch_block(&self, block: &Block) -> std::result::Result<Content, BlockError> {
+        let content = block_on(self.tree.blocks.fetch(*block, self.tree.quorums()));
+        if let Some(absence) = content.as_ref().err().and_then(BlockError::absence) {
+            let is_first_absence = self.progress.lock().absent.is_empty();
+            self.progress.lock().note_failure(block.id, Some(absence));
+            // If other blocks were absent already, the status shows that, and the next round corrects its numbers.
+            if is_first_absence && let Err(error) = self.count_blocks() {
+                tracing::debug!(%error, "the fetcher's next round counts the blocks");
+            }
+        }
+        content
+    }
+
+    fn advance_cursor(&self, cursor: i64) {
+        let mut progress = self.progress.lock();
+        progress.cursor = cursor;
+        self.share_progress(&progress);
+    }
+
+    /// Sets the cursor that other nodes are told. It is 0 while this node has failed to fetch a block that another node
+    /// may have.
+    fn share_progress(&self, progress: &FetchProgress) {
+        let cursor = if progress.lacks_blocks_of_others() { 0 } else { progress.cursor };
+        self.tree.blocks.progress.store(cursor, Ordering::Release);
+    }
+
+    /// Fetches these blocks at the same time, and notes each failure. It returns an error only for a cause that would
+    /// stop any other fetch too, such as a full disk or no quorum.
+    fn fetch_batch(&self, blocks: &[Block]) -> Result<()> {
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        let shared_blocks = &self.tree.blocks;
+        shared_blocks.store.check_room()?;
+        if !self.tree.databases.cluster().has_recent_quorum() {
+            // This is the general error for a cluster that is unavailable for now.
+            return Err(FileError::stopping());
+        }
+        let fetches = blocks.iter().map(|block| shared_blocks.fetch(*block, self.tree.quorums()));
+        for (block, result) in blocks.iter().zip(block_on(join_all(fetches))) {
+            if result.is_ok() && shared_blocks.store.has(block) {
+                self.progress.lock().forget(block.id);
+                continue;
+            }
+            // The cluster may have deleted the block, in an entry that this node has not applied yet. That is no
+            // failure.
+            block_on(self.tree.catch_up());
+            if self.tree.read(|tables| tables.blocks().get(block.id))?.is_none() {
+                self.progress.lock().forget(block.id);
+                continue;
+            }
+            let absence = result.err().and_then(|error| error.absence());
+            self.progress.lock().note_failure(block.id, absence);
+        }
+        Ok(())
+    }
+
+    /// Updates the list of the files that use absent blocks, and logs new ones. No index leads from a block to its
+    /// files, so this reads the rows of all files, and is rate-limited.
+    fn find_unreadable_files(&self, last: &mut Option<Search>) -> Result<()> {
+        let blocks: BTreeSet<_> = self.progress.lock().absent.keys().copied().collect();
+        let position = self.tree.position();
+        let began = Instant::now();
+        let is_search_due = last.as_ref().is_none_or(|last| {
+            began >= last.next && (last.blocks != blocks || last.position != position)
+        });
+        // Without absent blocks there is nothing to read, so the list is cleared at once.
+        if !is_search_due && !blocks.is_empty() {
+            return Ok(());
+        }
+        // Read the files in batches, in the order of their ids, of which the root's is the lowest. `None` is the end.
+        let mut unreadable = BTreeSet::new();
+        let mut last_examined = (!blocks.is_empty()).then_some(ROOT);
+        while let Some(after) = last_examined {
+            let paths;
+            (paths, last_examined) = self
+                .tree
+                .read(|tables| tables.contents().paths_with_blocks(&blocks, after, ROWS_AT_ONCE))?;
+            unreadable.extend(paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
+        }
+        *last = Some(Search { blocks, position, next: began + began.elapsed() * 10 });
+        let known =
+            std::mem::replace(&mut self.progress.lock().unreadable_files, unreadable.clone());
+        for path in unreadable.difference(&known) {
+            tracing::error!(?path, "a part of a file cannot be read");
+        }
+        Ok(())
+    }
+
+    /// Returns the result of the last [`Self::count_blocks`], from memory.
+    pub fn block_status(&self) -> BlockStatus {
+        self.status.lock().clone()
+    }
+
+    /// Whether the fetcher has found nothing missing, and neither the tree nor a block has changed since.
+    fn has_all_blocks(&self) -> bool {
+        let position = self.tree.position();
+        self.progress.lock().complete_at == Some(position)
+            && self.tree.blocks.store.damaged().is_empty()
+    }
+
+    /// Counts the bytes of the blocks that this node lacks, and stores the result for [`Self::block_status`]. Blocks
+    /// the calling thread, but does not wait for a round of fetching, which a slow link can hold up.
+    ///
+    /// A published block counts as missing unless it was seen on the disk, so that a node that was just wiped does not
+    /// look complete.
+    pub fn count_blocks(&self) -> Result<BlockStatus> {
+        if !self.tree.exists() {
+            return Ok(BlockStatus::default());
+        }
+        if self.has_all_blocks() {
+            return Ok(self.block_status());
+        }
+        let store = &self.tree.blocks.store;
+        // This lock is held to the end, which also keeps an earlier count from replacing a later one.
+        let progress = self.progress.lock();
+        let format = self.tree.stored_format()?;
+        let count = |tables: &Tables<'_>| {
+            let mut status = BlockStatus {
+                format,
+                bytes: tables.blocks().totals()?.bytes,
+                ..BlockStatus::default()
+            };
+            // The candidates are the next blocks after the cursor. All that follow those count as missing without a
+            // look.
+            let mut rows = tables.blocks().published_after(progress.cursor, LOOKUPS_MAX)?;
+            if let Some((last, _)) = rows.last() {
+                status.missing_bytes = tables.blocks().bytes_published_after(*last)?;
+            }
+            // Further candidates are the failed and the damaged blocks that the cursor has passed. The publication
+            // number 0 means that no file has used a block yet.
+            for id in &progress.failed | &store.damaged().into_iter().collect() {
+                let row_with_number = tables.blocks().with_ids(id..id + 1, 1)?.pop();
+                rows.extend(
+                    row_with_number.filter(|(number, _)| (1..=progress.cursor).contains(number)),
+                );
+            }
+            for (_, block) in rows.iter().filter(|(_, block)| !store.has(block)) {
+                match Shortfall::classify(tables, block.id, progress.absent.get(&block.id))? {
+                    Shortfall::Ignored => continue,
+                    Shortfall::OnlyMissing => {}
+                    Shortfall::Lost => status.lost_bytes += block.bytes,
+                    Shortfall::Unreachable => status.unreachable_bytes += block.bytes,
+                }
+                status.missing_bytes += block.bytes;
+            }
+            if status.lost_bytes + status.unreachable_bytes > 0 {
+                let first = progress.unreadable_files.iter().take(BlockStatus::FILES_MAX);
+                status.unreadable_files = first.cloned().collect();
+            }
+            Ok(status)
+        };
+        let status = self.tree.read(count)?;
+        self.status.lock().clone_from(&status);
+        Ok(status)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn only_a_block_that_no_node_has_leaves_this_node_complete() {
-        let mut fetched = FetchProgress::default();
+        let mut progress = FetchProgress::default();
         let lacks_after = |absence| {
-            fetched.note_failure(7, absence);
-            fetched.lacks_blocks_of_others()
+            progress.note_failure(7, absence);
+            progress.lacks_blocks_of_others()
         };
         let absences = [Some(Absence::Unreachable), Some(Absence::Lost), None];
         assert_eq!(absences.map(lacks_after), [true, false, true]);
-        fetched.forget(7);
-        assert!(!fetched.lacks_blocks_of_others());
+        progress.forget(7);
+        assert!(!progress.lacks_blocks_of_others());
     }
 }

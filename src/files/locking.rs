@@ -10,7 +10,7 @@
 //!
 //! 1. [`FileLocks::lock`] commits the row. It then *refreshes* the locked file and the holder's other open files, which
 //!    switches them to their newest versions.
-//! 2. The holder writes. Each draft notes the locks under which it was written, in `edits.guards`.
+//! 2. The holder writes. Each draft notes the locks under which it was written, in `edits.lock_owners`.
 //! 3. [`FileLocks::unlock`] publishes those drafts, and only then deletes the row.
 //!
 //! Blocking requests queue on two levels. On each node, the requests for the same lock queue in [`Waiters`], and only

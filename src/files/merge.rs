@@ -11,7 +11,7 @@
 //! # Rules
 //!
 //! - **Only changed bytes are published.** A writer opens the newest version, and only the bytes that it changed are
-//!   published onto a later one. Without it, two nodes write different parts of an upload, and the second close undoes
+//!   published onto a later one. Otherwise, if two nodes write different parts of a file, the second close would undo
 //!   the first.
 
 use std::collections::BTreeMap;
@@ -28,28 +28,34 @@ pub struct Upload {
     /// The id of each piece, or [`LOCAL`] if only this node has the piece so far.
     pub pieces: Vec<PieceId>,
     /// The content of those local pieces, by their index. The committing transaction stores the ones that it needs.
-    pub last: BTreeMap<usize, Piece>,
-    /// Large content is sent to a quorum of the Raft voters as *blocks*, outside the log. This number identifies the
+    pub unstored: BTreeMap<usize, Piece>,
+    /// Large content is sent to a quorum of the Raft voters as *blocks*, outside the log. This identifies the
     /// set of voters at that time. It is `None` if no block was sent.
-    pub voters_number: Option<i64>,
+    pub voter_set_id: Option<i64>,
 }
 
 impl Upload {
     /// Fails if the voters have changed since the blocks were sent, because a quorum of the new ones may lack them.
     fn check_voters(&self, tables: &Tables<'_>) -> Result<()> {
-        self.voters_number.map_or(Ok(()), |number| tables.voters().check(number))
+        self.voter_set_id.map_or(Ok(()), |number| tables.voters().check(number))
     }
 
     /// Returns the size of the pieces that the committing transaction has to store.
+    // RENAME bytes -> unstored_bytes
     pub fn bytes(&self) -> u64 {
-        self.last.values().map(|piece| piece.bytes().len() as u64).sum()
+        self.unstored.values().map(|piece| piece.bytes().len() as u64).sum()
     }
 
-    /// Returns the id of one piece, and first stores the piece if it is local. A piece beyond the end is a hole.
+    /// Returns the id of a piece that is not local. A piece beyond the end is a hole.
+    fn stored_id(&self, index: usize) -> PieceId {
+        self.pieces.get(index).copied().filter(|id| *id != LOCAL).unwrap_or(HOLE)
+    }
+
+    /// Returns the id of one piece, and first stores the piece if it is local.
     fn store_piece(&self, tables: &Tables<'_>, index: usize) -> Result<PieceId> {
-        match self.last.get(&index) {
+        match self.unstored.get(&index) {
             Some(piece) => tables.pieces().store(piece),
-            None => Ok(self.pieces.get(index).copied().filter(|id| *id != LOCAL).unwrap_or(HOLE)),
+            None => Ok(self.stored_id(index)),
         }
     }
 
@@ -61,10 +67,9 @@ impl Upload {
 
     /// Returns the bytes of one piece, padded with zeros to the full size.
     fn read_piece(&self, tables: &Tables<'_>, index: usize) -> Result<Vec<u8>> {
-        match self.last.get(&index) {
+        match self.unstored.get(&index) {
             Some(piece) => Ok(padded(piece.bytes().to_vec())),
-            // The piece is not local, so `store_piece` only looks up its id.
-            None => tables.pieces().read(self.store_piece(tables, index)?).map(padded),
+            None => tables.pieces().read(self.stored_id(index)).map(padded),
         }
     }
 }
@@ -85,7 +90,7 @@ pub struct Difference {
     pub written: Vec<Range<u64>>,
     /// The smallest size to which the file was truncated, if it was. From there on the draft replaces everything,
     /// including the end of the file.
-    pub cut: Option<u64>,
+    pub truncated_to: Option<u64>,
     pub base_size: u64,
     /// The size of the file in the draft.
     pub size: u64,
@@ -100,6 +105,17 @@ pub struct Merged {
     pub overlap: Overlap,
 }
 
+/// How one piece that the draft has changed is merged.
+#[derive(PartialEq, Eq)]
+enum PieceCase {
+    /// Theirs still equals the base, so ours is used as it is, and there is no conflict.
+    TheirsUnchanged,
+    /// Theirs has changed, but the draft has overwritten every byte, so ours is used as it is.
+    AllOverwritten,
+    /// Theirs has changed, and the result has bytes of both sides.
+    Mixed,
+}
+
 impl Difference {
     /// Puts the draft's changes onto the newest version, which has the pieces `theirs` and the size `their_size`. It
     /// stores the pieces that mix both sides, and does not change the file itself.
@@ -112,51 +128,80 @@ impl Difference {
     ) -> Result<Merged> {
         upload.check_voters(tables)?;
         let size = self.merged_size(their_size);
-        let id_in = |pieces: &[PieceId], index: usize| pieces.get(index).copied().unwrap_or(HOLE);
         // Begin with their pieces, and replace each one that the draft has changed.
         let mut merged = Merged { pieces: theirs.to_vec(), size, overlap: Overlap::None };
         merged.pieces.resize(size.div_ceil(PIECE_BYTES) as usize, HOLE);
-        // This includes their pieces beyond a truncation, which are dropped, but may have a conflict.
         for (index, ranges) in self.changed_ranges_by_piece(size.max(their_size)) {
-            let their_id = id_in(theirs, index);
-            let base_id = self.base.as_ref().map(|base| id_in(base, index));
-            let is_overwritten = ranges.iter().any(|range| range.len() == PIECE_BYTES as usize);
-            // The same id normally means the same bytes. But a node of release 0.3 or earlier appends to the last piece
-            // without changing its id. `base_len` is how much of the base lies in this piece or after it.
-            let base_len = self.base_size.saturating_sub(index as u64 * PIECE_BYTES);
-            let may_have_grown = base_len < PIECE_BYTES && their_size > self.base_size;
-            let is_unchanged = base_id == Some(their_id) && (their_id == HOLE || !may_have_grown);
-            // Our piece can be used as it is if theirs is unchanged, or if the draft has overwritten all of it. In the
-            // second case, the bytes are compared only to find a conflict, which is needless once one is known.
-            let needs_comparison =
-                !is_unchanged && (!is_overwritten || merged.overlap != Overlap::Different);
-            let mut mixed_id = None;
-            if needs_comparison {
-                let ours = upload.read_piece(tables, index)?;
-                let mut mixed = padded(tables.pieces().read(their_id)?);
-                let base = self.read_base_piece(tables, index, base_id, base_len)?;
-                let overlap = copy_ranges(ranges, &ours, &base, &mut mixed);
-                merged.overlap = merged.overlap.max(overlap);
-                if !is_overwritten && index < merged.pieces.len() {
-                    // The last piece ends with the file.
-                    mixed.truncate((size - index as u64 * PIECE_BYTES) as usize);
-                    mixed_id = Some(tables.pieces().store(&Piece::new(mixed))?);
+            let their_id = id_at(theirs, index);
+            let case = self.classify(index, &ranges, their_id, their_size);
+            let mixed_bytes = match case {
+                PieceCase::TheirsUnchanged => None,
+                // Comparing the bytes could only find a conflict, and one is known already.
+                PieceCase::AllOverwritten if merged.overlap == Overlap::Different => None,
+                PieceCase::AllOverwritten | PieceCase::Mixed => {
+                    let (bytes, overlap) = self.overlay(tables, upload, index, ranges, their_id)?;
+                    merged.overlap = merged.overlap.max(overlap);
+                    (case == PieceCase::Mixed).then_some(bytes)
                 }
-            }
-            if let Some(merged_id) = merged.pieces.get_mut(index) {
-                *merged_id = match mixed_id {
-                    Some(id) => id,
-                    None => upload.store_piece(tables, index)?,
-                };
-            }
+            };
+            // A piece that the draft has truncated away matters only for finding a conflict.
+            let Some(merged_id) = merged.pieces.get_mut(index) else { continue };
+            *merged_id = match mixed_bytes {
+                Some(mut bytes) => {
+                    // The last piece ends with the file.
+                    bytes.truncate((size - index as u64 * PIECE_BYTES) as usize);
+                    tables.pieces().store(&Piece::new(bytes))?
+                }
+                None => upload.store_piece(tables, index)?,
+            };
         }
         Ok(merged)
+    }
+
+    /// Classifies the piece at `index`, in which the draft has changed these `ranges`.
+    fn classify(
+        &self,
+        index: usize,
+        ranges: &[Range<usize>],
+        their_id: PieceId,
+        their_size: u64,
+    ) -> PieceCase {
+        if self.equals_base(index, their_id, their_size) {
+            PieceCase::TheirsUnchanged
+        } else if ranges.iter().any(|range| range.len() == PIECE_BYTES as usize) {
+            PieceCase::AllOverwritten
+        } else {
+            PieceCase::Mixed
+        }
+    }
+
+    /// Whether their piece is known to have the base's bytes. The same id normally means that. But a node of release
+    /// 0.3 or earlier appends to the last piece without changing its id.
+    fn equals_base(&self, index: usize, their_id: PieceId, their_size: u64) -> bool {
+        let may_have_grown = self.base_len(index) < PIECE_BYTES && their_size > self.base_size;
+        self.base_id(index) == Some(their_id) && (their_id == HOLE || !may_have_grown)
+    }
+
+    /// Returns their piece with our `ranges` copied over it, and how their own changes overlap with these ranges.
+    fn overlay(
+        &self,
+        tables: &Tables<'_>,
+        upload: &Upload,
+        index: usize,
+        ranges: Vec<Range<usize>>,
+        their_id: PieceId,
+    ) -> Result<(Vec<u8>, Overlap)> {
+        let ours = upload.read_piece(tables, index)?;
+        let mut mixed = padded(tables.pieces().read(their_id)?);
+        let base = self.read_base_piece(tables, index)?;
+        let overlap = copy_ranges(ranges, &ours, &base, &mut mixed);
+        Ok((mixed, overlap))
     }
 
     /// Returns the size that their version has after the draft's truncations and writes.
     fn merged_size(&self, their_size: u64) -> u64 {
         let written_end = self.written.last().map_or(0, |range| range.end);
-        match self.cut {
+        match self.truncated_to {
             Some(_) => self.size,
             // The draft has extended the file, perhaps without writing.
             None if self.size > self.base_size => their_size.max(self.size),
@@ -164,33 +209,37 @@ impl Difference {
         }
     }
 
-    /// Returns the first `len` bytes of a piece of the base, padded with zeros to the full size.
+    /// Returns the id of a piece of the base, or `None` if the base was forgotten.
+    fn base_id(&self, index: usize) -> Option<PieceId> {
+        self.base.as_ref().map(|base| id_at(base, index))
+    }
+
+    /// Returns how many bytes of the base lie in this piece.
+    fn base_len(&self, index: usize) -> u64 {
+        self.base_size.saturating_sub(index as u64 * PIECE_BYTES).min(PIECE_BYTES)
+    }
+
+    /// Returns a piece of the base, padded with zeros to the full size.
     ///
     /// If the piece is unknown or deleted, and the draft has no copy of it, the result is all zeros. Every byte of
     /// theirs that is not zero then counts as their change.
-    fn read_base_piece(
-        &self,
-        tables: &Tables<'_>,
-        index: usize,
-        id: Option<PieceId>,
-        len: u64,
-    ) -> Result<Vec<u8>> {
-        let mut base = match id.map(|id| tables.pieces().read(id)) {
+    fn read_base_piece(&self, tables: &Tables<'_>, index: usize) -> Result<Vec<u8>> {
+        let mut base = match self.base_id(index).map(|id| tables.pieces().read(id)) {
             None | Some(Err(FileError::PieceGone)) => {
                 self.base_copies.get(&index).map_or_default(|copy| copy.to_vec())
             }
             Some(piece) => piece?,
         };
-        base.truncate(len.min(PIECE_BYTES) as usize);
+        base.truncate(self.base_len(index) as usize);
         Ok(padded(base))
     }
 
     /// Returns the ranges that the draft has changed, by the index of their piece and relative to its start. A
-    /// truncation counts as a change of everything from `cut` up to the end of the piece in which `end` lies.
+    /// truncation counts as a change of everything from `truncated_to` up to the end of the piece in which `end` lies.
     fn changed_ranges_by_piece(&self, end: u64) -> BTreeMap<usize, Vec<Range<usize>>> {
-        let after_cut = self.cut.map(|cut| cut..end.next_multiple_of(PIECE_BYTES));
+        let after_cut = self.truncated_to.map(|cut| cut..end.next_multiple_of(PIECE_BYTES));
         let before_cut =
-            |range: &Range<u64>| range.start..range.end.min(self.cut.unwrap_or(u64::MAX));
+            |range: &Range<u64>| range.start..range.end.min(self.truncated_to.unwrap_or(u64::MAX));
         let mut pieces = BTreeMap::<_, Vec<_>>::new();
         for range in
             self.written.iter().map(before_cut).chain(after_cut).filter(|range| !range.is_empty())
@@ -207,6 +256,11 @@ impl Difference {
         }
         pieces
     }
+}
+
+/// Returns the id at `index`. A piece beyond the end is a hole.
+fn id_at(pieces: &[PieceId], index: usize) -> PieceId {
+    pieces.get(index).copied().unwrap_or(HOLE)
 }
 
 /// Copies these ranges of a piece from `ours` into `theirs`. Returns how their changes from `base` overlap with ours.
@@ -239,12 +293,12 @@ mod tests {
     }
 
     fn upload(file: &[u8]) -> Upload {
-        let last: BTreeMap<_, _> = file
+        let unstored: BTreeMap<_, _> = file
             .chunks(PIECE_BYTES as usize)
             .map(|bytes| Piece::new(bytes.to_vec()))
             .enumerate()
             .collect();
-        Upload { pieces: vec![LOCAL; last.len()], last, voters_number: None }
+        Upload { pieces: vec![LOCAL; unstored.len()], unstored, voter_set_id: None }
     }
 
     fn edit() -> impl Strategy<Value = Edit> {
@@ -289,7 +343,7 @@ mod tests {
                 base: Some(upload(&base).store(&tables).unwrap()),
                 base_copies: BTreeMap::new(),
                 written: vec![written],
-                cut: ours.0.map(|cut| cut as u64),
+                truncated_to: ours.0.map(|cut| cut as u64),
                 base_size: base.len() as u64,
                 size: own.len() as u64,
             };

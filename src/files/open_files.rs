@@ -8,16 +8,22 @@
 //! 1. At a lookup, [`OpenFiles::instance_of`] picks the instance, from which the mount derives the kernel's inode.
 //! 2. [`OpenFiles::open`] adds a handle to that instance.
 //! 3. [`OpenFiles::close_if_unused`] removes the instance when its handles are closed and its writes are published. Or,
-//!    if SQLite turns the file into a replicated database, [`OpenFiles::hand_over`] passes its handles to that
+//!    if SQLite turns the file into a replicated database, [`OpenFiles::pass_to_database`] passes its handles to that
 //!    database.
 //!
-//! A draft that must never be published, for example because its program has lost a file lock, is *fenced*. Its writes
-//! go to `lost+found`, and no new handle gets its instance.
+//! The table treats an instance by the state of its draft:
+//!
+//! | The draft is | New handles | When its last handle is closed |
+//! |---|---|---|
+//! | Unchanged | Get it if it has the newest version | It is removed, and the kernel may keep its cached pages |
+//! | Unpublished | Get it, so that they see the writes | It stays until it is published |
+//! | Changed, but its file was removed | Cannot look it up | It is removed |
+//! | *Fenced*: it must never be published, as after the loss of a file lock | Get another instance | It stays until its writes are in `lost+found` |
 //!
 //! # Rules
 //!
-//! - **Each open version has its own inode.** Each open version of a file has its own inode in the kernel. Without it,
-//!   two readers share one cache, and get a mixture of versions.
+//! - **Each open version has its own inode.** Otherwise two readers of different versions would share one page cache in
+//!   the kernel, and get a mixture of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,8 +39,9 @@ use super::state::Start;
 use super::tables::{Entry, FileId, PieceId};
 
 /// The newest committed version of a file that is being opened.
-pub(crate) struct InTree {
+pub(crate) struct CommittedVersion {
     pub entry: Entry,
+    /// The ids of the parts of its content.
     pub pieces: Vec<PieceId>,
     /// The file's path, or `None` if it was removed.
     pub path: Option<Vec<u8>>,
@@ -50,21 +57,20 @@ pub struct OpenFiles {
     /// For each closed instance, the version whose pages the kernel may still have cached in that inode. The pages may
     /// be kept only if the instance is opened again with the same version.
     cached_versions: Mutex<BTreeMap<FileInstance, i64>>,
-    /// The candidates for [`Self::shared_instances`], so that a write need not check all open files. It is locked
-    /// before `all`.
-    shared_instances: Mutex<BTreeSet<FileInstance>>,
+    /// The instances that may be [suspected of use as shared memory](Self::sharing_suspects), so that a write need not
+    /// check all open files. It is locked before `all`.
+    sharing_candidates: Mutex<BTreeSet<FileInstance>>,
 }
 
 impl OpenFiles {
-    /// Loads the drafts that the previous daemon left in `directory`.
+    /// Loads the drafts that the previous daemon left in `directory`. `start` says whether this daemon takes over
+    /// that one's mount, or makes a new one, as after a reboot.
     pub(crate) fn load(directory: &Path, start: Start) -> io::Result<Self> {
         let (directory, mut drafts) = Draft::load_all(directory, start)?;
         if start == Start::NewMount {
             // The handles have ended with the previous mount.
             for draft in &mut drafts {
-                draft.state.handles.clear();
-                draft.state.users.openers.clear();
-                draft.state.users.unreported_handles.clear();
+                draft.state.forget_handles();
                 // The programs never finished these writes, and a power loss may have dropped some, so they are not
                 // published. The exception is an overdue draft: an attempt to publish it has failed, after which it was
                 // synced to the disk.
@@ -74,7 +80,7 @@ impl OpenFiles {
                 draft.save_best_effort();
             }
         }
-        let shared_instances = Mutex::new(drafts.iter().map(Draft::instance).collect());
+        let sharing_candidates = Mutex::new(drafts.iter().map(Draft::instance).collect());
         let all = drafts
             .into_iter()
             .map(|draft| (draft.instance(), Arc::new(OpenFile::inherited(draft))));
@@ -82,7 +88,7 @@ impl OpenFiles {
             all: Mutex::new(all.collect()),
             directory,
             cached_versions: Mutex::default(),
-            shared_instances,
+            sharing_candidates,
         })
     }
 
@@ -99,24 +105,22 @@ impl OpenFiles {
         self.all.lock().range(instances).map(|(_, open)| Arc::clone(open)).collect()
     }
 
-    /// Returns the open files that may be in use as shared memory with programs on another node ([`Sharing`]). It also
-    /// drops the candidates that are closed or no longer shared.
-    pub(crate) fn shared_instances(&self) -> Vec<Arc<OpenFile>> {
-        let is_shared =
-            |open: &Arc<OpenFile>| open.draft.lock().state.users.sharing != Sharing::Nothing;
-        let mut shared_instances = self.shared_instances.lock();
-        let shared: Vec<_> = shared_instances
+    /// Returns the open files that a local program may be trying to use as shared memory with a program on another
+    /// node, which cannot work ([`crate::shared_memory`]). It also drops the candidates that are closed or cleared.
+    pub(crate) fn sharing_suspects(&self) -> Vec<Arc<OpenFile>> {
+        let mut candidates = self.sharing_candidates.lock();
+        let suspects: Vec<_> = candidates
             .iter()
             .filter_map(|instance| self.get(*instance).ok())
-            .filter(is_shared)
+            .filter(|open| open.draft.lock().state.users.sharing != Sharing::Nothing)
             .collect();
-        *shared_instances = shared.iter().map(|open| open.instance).collect();
-        shared
+        *candidates = suspects.iter().map(|open| open.instance).collect();
+        suspects
     }
 
     /// Notes that the instance's [`Sharing`] has changed.
     pub(crate) fn note_sharing(&self, instance: FileInstance) {
-        self.shared_instances.lock().insert(instance);
+        self.sharing_candidates.lock().insert(instance);
     }
 
     /// Returns the instance that a program gets if it opens the file now, whose newest version is `entry`.
@@ -129,14 +133,20 @@ impl OpenFiles {
         is_database: impl Fn(FileInstance) -> bool,
     ) -> Result<FileInstance> {
         let open_instances = self.of_file(entry.id);
-        let usable = open_instances.iter().filter_map(|open| {
+        let mut with_writes = None;
+        let mut with_newest_version = None;
+        for open in &open_instances {
             let state = &open.draft.lock().state;
-            let is_current = state.is_unpublished() || state.entry.version >= entry.version;
-            (is_current && !state.stage.is_fenced())
-                .then_some((state.is_unpublished(), open.instance))
-        });
-        // In the order of these pairs, the instances with unpublished writes come last.
-        if let Some((_, instance)) = usable.max() {
+            if state.stage.is_fenced() {
+                continue;
+            }
+            if state.is_unpublished() {
+                with_writes = Some(open.instance);
+            } else if state.entry.version >= entry.version {
+                with_newest_version = Some(open.instance);
+            }
+        }
+        if let Some(instance) = with_writes.or(with_newest_version) {
             return Ok(instance);
         }
         first_free_instance(entry.id, |instance| {
@@ -148,18 +158,18 @@ impl OpenFiles {
     ///
     /// `find` returns the file's newest version. It returns `None` if the cluster no longer has the file, and then only
     /// an instance that is open already can get the handle. `find` runs while the table is locked. So if the file is
-    /// becoming a database, either [`Self::hand_over`] gets this handle, or `find` sees the database and fails.
+    /// becoming a database, either [`Self::pass_to_database`] gets this handle, or `find` sees the database and fails.
     pub(crate) fn open(
         &self,
         instance: FileInstance,
         handle: u64,
         writes: bool,
         opener: Opener,
-        find: impl FnOnce() -> Result<Option<InTree>>,
+        find: impl FnOnce() -> Result<Option<CommittedVersion>>,
     ) -> Result<()> {
         let mut all = self.all.lock();
         let mut newest_path = None;
-        if let Some(InTree { entry, pieces, path }) = find()? {
+        if let Some(CommittedVersion { entry, pieces, path }) = find()? {
             newest_path = path;
             all.entry(instance).or_insert_with(|| {
                 let kernel_has_same_version =
@@ -197,7 +207,8 @@ impl OpenFiles {
         let writer = open.writer.try_lock();
         let mut draft = open.draft.lock();
         if writer.is_ok() && draft.state.handles.is_empty() && !draft.state.is_unpublished() {
-            if draft.state.change == Change::None && open.cache.lock().may_be_kept() {
+            let is_unchanged = draft.state.change == Change::None;
+            if is_unchanged && open.cache.lock().may_be_kept() {
                 self.cached_versions.lock().insert(instance, draft.state.entry.version);
             }
             draft.discard();
@@ -211,6 +222,7 @@ impl OpenFiles {
     /// The instance is `preferred`, or else the newest open one. It must be unchanged, and not fenced, because fenced
     /// handles could write again through the database. If there is none, the database gets an unused number, for which
     /// `is_database` is false. `attach` gets the instance and its handles, each with whether it may write.
+    // RENAME hand_over -> pass_to_database
     pub fn hand_over(
         &self,
         entry: &Entry,
@@ -219,21 +231,8 @@ impl OpenFiles {
         attach: impl FnOnce(FileInstance, &BTreeMap<u64, bool>) -> Result<()>,
     ) -> Result<FileInstance> {
         let mut all = self.all.lock();
-        let eligible =
-            all.values().filter(|open| open.instance.file == entry.id).filter_map(|open| {
-                let draft = open.draft.lock();
-                (draft.state.change == Change::None && !draft.state.stage.is_fenced())
-                    .then_some(draft)
-            });
-        let chosen = eligible
-            .max_by_key(|draft| (Some(draft.instance()) == preferred, draft.state.entry.version));
-        let detached = chosen.map(|mut draft| {
-            draft.discard();
-            draft.state.users.openers.clear();
-            (draft.instance(), std::mem::take(&mut draft.state.handles))
-        });
         let is_in_use = |instance| is_database(instance) || all.contains_key(&instance);
-        let (instance, handles) = match detached {
+        let (instance, handles) = match detach_unchanged(&all, entry.id, preferred) {
             Some(detached) => detached,
             None => (first_free_instance(entry.id, is_in_use)?, BTreeMap::new()),
         };
@@ -246,6 +245,24 @@ impl OpenFiles {
     pub fn forget(&self, instance: FileInstance) {
         self.cached_versions.lock().remove(&instance);
     }
+}
+
+/// Picks the instance of `file` that can become a database, and takes its handles out of its draft, which is discarded.
+fn detach_unchanged(
+    all: &BTreeMap<FileInstance, Arc<OpenFile>>,
+    file: FileId,
+    preferred: Option<FileInstance>,
+) -> Option<(FileInstance, BTreeMap<u64, bool>)> {
+    // The chosen draft stays locked from its check on, so that no write comes in between.
+    let mut draft = all
+        .values()
+        .filter(|open| open.instance.file == file)
+        .map(|open| open.draft.lock())
+        .filter(|draft| draft.state.change == Change::None && !draft.state.stage.is_fenced())
+        .max_by_key(|draft| (Some(draft.instance()) == preferred, draft.state.entry.version))?;
+    draft.discard();
+    draft.state.users.openers.clear();
+    Some((draft.instance(), std::mem::take(&mut draft.state.handles)))
 }
 
 /// Returns the file's instance with the lowest number that is not in use.
@@ -268,7 +285,7 @@ mod tests {
     }
 
     fn open(files: &OpenFiles, version: i64) -> Arc<OpenFile> {
-        let found = InTree { entry: entry(version), pieces: Vec::new(), path: None };
+        let found = CommittedVersion { entry: entry(version), pieces: Vec::new(), path: None };
         let writes = false;
         files.open(FIRST, 1, writes, Opener::default(), || Ok(Some(found))).unwrap();
         files.get(FIRST).unwrap()

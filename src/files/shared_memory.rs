@@ -5,22 +5,26 @@
 //! program on a second node sees an old copy of that memory. So the memory belongs to the node that had the lock first.
 //!
 //! A program on the second node *joins*: it takes a shared lock that the first node has too. That alone is harmless, so
-//! the daemon watches what it does next, with a [`Sharing`] state in the open file's *draft* (its local state):
+//! the daemon watches what it does next, with a [`Sharing`] state in the *draft*, the local state of the open file:
 //!
-//! 1. [`note_lock`] sets `Sharing::Lock` when a lock owner (a [`Locker`]) joins, and could map the file.
-//! 2. [`note_store`] sets `Sharing::Memory` when the file is then changed through a mapping. Such a draft is never
-//!    committed as the file's next version.
-//! 3. [`check_lock`] refuses the lock by which the program would register as a reader, and [`check_write`] refuses its
-//!    writes to the data files in the same directory.
+//! 1. [`note_lock`] sets `Sharing::Joined` when a program joins, and could map the file.
+//! 2. [`note_store`] sets `Sharing::StaleMemory` when the file is then changed through a mapping. This lasts until the
+//!    file is closed, and nothing of it is committed as the file's next version.
+//! 3. If the program has joined and has mapped the file, [`check_lock`] refuses the lock by which it would register as
+//!    a reader, and [`check_write`] refuses its writes to the data files in the same directory.
+//!
+//! A [`Locker`] is the owner of file locks on one file, and its [`Holder`] is the process and the FUSE handle behind
+//! it. Several versions of a file can be open on a node, each as an [`OpenFile`] with a draft of its own.
 //!
 //! # Rules
 //!
 //! - **Shared memory belongs to one node.** A program that joins another node's shared lock on a file, and maps that
 //!   file, cannot register in it as a reader, commits nothing that it stores there, and cannot write in place to the
-//!   files beside it. Without it, LMDB on the second node takes an old transaction for the last one, and overwrites
+//!   files beside it. Otherwise LMDB on the second node would take an old transaction for the last one, and overwrite
 //!   later commits in the newest version of its data.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{Either, select};
@@ -30,7 +34,7 @@ use super::error::{FileError, Result};
 use super::held_locks::{HeldLocks, Holder};
 use super::instance::inode_of;
 use super::kernel::Notifier;
-use super::open::{Draft, DraftState, OpenFile, Sharing};
+use super::open::{Draft, OpenFile, Sharing};
 use super::open_files::OpenFiles;
 use super::process::{Lineage, has_mapped};
 use super::tables::Locker;
@@ -41,8 +45,8 @@ use litefs_py_logic::life_cycle::is_sqlite_lock;
 /// How long a write waits to learn whether another file is mapped. The kernel may be waiting for that very write.
 const MAPPING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Notes whether a locker that has just got its first lock on a file has joined a program on another node. This matters
-/// only if its handle can map the file. `held` lists the locks of this node, and `holder` is the locker's process.
+/// Notes whether a locker that has just got its first lock on a file has joined a program on another node. `held` lists
+/// the locks of this node.
 pub fn note_lock(
     tree: &Tree,
     open_files: &OpenFiles,
@@ -50,38 +54,41 @@ pub fn note_lock(
     locker: Locker,
     holder: Holder,
 ) -> Result<()> {
-    // Several versions of the file may be open. Find the one that has the locker's handle.
-    let instances = open_files.of_file(locker.file);
-    let can_map = |open: &OpenFile| {
-        let openers = &open.draft.lock().state.users.openers;
-        holder.handle.and_then(|handle| openers.get(&handle)).is_some_and(|opener| opener.may_map)
-    };
-    let Some(open) = instances.iter().find(|open| can_map(open)) else { return Ok(()) };
-    let has_handle = |holder: &Holder, state: &DraftState| {
-        holder.handle.is_some_and(|handle| state.handles.contains_key(&handle))
-    };
-    // If another local locker uses the same open version and has joined nobody, this node had the lock first.
-    let other_lockers = held.holders(|other, _| other.file == locker.file && *other != locker);
-    let was_here_first = {
-        let state = &open.draft.lock().state;
-        state.users.sharing == Sharing::Nothing
-            && other_lockers.iter().any(|(_, holder)| has_handle(holder, state))
-    };
-    if was_here_first {
+    let open_versions = open_files.of_file(locker.file);
+    let Some(open) = open_versions.iter().find(|open| can_map(holder, open)) else { return Ok(()) };
+    if was_locked_here_first(held, locker, open) {
         return Ok(());
     }
-    // The locker also counts as joining if a local program is in `Sharing::Memory`, even if the other node has left.
-    // It finds that program's lock, and so takes the outdated memory for valid instead of setting it up anew.
-    let has_joined = instances
-        .iter()
-        .any(|instance| instance.draft.lock().state.users.sharing == Sharing::Memory)
+    // Joining a local program with stale memory counts too, even if the other node has left. The new program finds the
+    // old one's lock, and so takes the memory for valid instead of setting it up anew.
+    let has_joined = open_versions.iter().any(|open| has_stale_memory(open))
         || tree.read(|tables| tables.locks().is_shared_with_another_node(locker))?;
-    let has_changed = open.draft.lock().state.users.sharing.note_lock(locker, has_joined);
+    let has_changed = open.draft.lock().state.users.sharing.set_joined(locker, has_joined);
     if has_changed {
         open.draft.lock().save_best_effort();
         open_files.note_sharing(open.instance);
     }
     Ok(())
+}
+
+/// Whether the holder's handle belongs to this open file, and allows a shared, writable mapping.
+fn can_map(holder: Holder, open: &OpenFile) -> bool {
+    let openers = &open.draft.lock().state.users.openers;
+    holder.handle.and_then(|handle| openers.get(&handle)).is_some_and(|opener| opener.may_map)
+}
+
+/// Whether this node had the lock first: another local locker uses the same open file, and nobody here has joined.
+fn was_locked_here_first(held: &HeldLocks, locker: Locker, open: &OpenFile) -> bool {
+    let other_lockers = held.holders(|other, _| other.file == locker.file && *other != locker);
+    let state = &open.draft.lock().state;
+    let uses_this_file =
+        |holder: &Holder| holder.handle.is_some_and(|handle| state.handles.contains_key(&handle));
+    state.users.sharing == Sharing::Nothing
+        && other_lockers.iter().any(|(_, holder)| uses_this_file(holder))
+}
+
+fn has_stale_memory(open: &OpenFile) -> bool {
+    open.draft.lock().state.users.sharing == Sharing::Memory
 }
 
 /// Fails if a locker that has joined another node's lock is about to register as a reader in its copy of the memory.
@@ -140,49 +147,54 @@ pub fn note_store(tree: &Tree, draft: &mut Draft, byte: u64) -> Result<()> {
 /// The caller must not hold `written.writer`, the lock that each write takes. This function may wait for the kernel to
 /// write pages back.
 pub async fn check_write(context: &Context, written: &OpenFile, thread: u32) -> Result<()> {
-    let Context { tree, open_files, leases, notifier, .. } = context;
-    let held = leases.held();
-    for shared in open_files.shared_instances() {
-        // The written file must be open for both reading and writing, as for changes in place, and the shared one must
-        // lie beside it.
-        let (directory, is_in_place) = {
-            let state = &written.draft.lock().state;
-            (state.entry.parent, state.may_be_mapped())
-        };
-        let shared_file = shared.instance.file;
-        let is_beside = {
-            let entry = &shared.draft.lock().state.entry;
-            shared_file != written.instance.file && entry.parent == directory && entry.size > 0
-        };
-        if !is_in_place || !is_beside {
+    let held = context.leases.held();
+    // These are the open files whose state is `Joined` or `StaleMemory`.
+    for memory in context.open_files.sharing_suspects() {
+        if !is_data_file_of(written, &memory) {
             continue;
         }
-        // The writing process, or one of its ancestors, must have a lock on the shared file.
+        // The writing process, or one of its ancestors, must have a lock on the memory.
         let writer = Lineage::for_thread(thread);
-        if !held.has_lock(|locker, holder| locker.file == shared_file && holder.acts_for(&writer)) {
+        if !held.has_lock(|locker, holder| {
+            locker.file == memory.instance.file && holder.acts_for(&writer)
+        }) {
             continue;
         }
-        let is_memory = || shared.draft.lock().state.users.sharing == Sharing::Memory;
-        if is_memory() {
-            return Err(refusal(libc::EIO, &shared));
-        }
-        // No store has arrived yet, but the kernel may still hold one. So find out whether the thread maps the file.
-        let is_mapped = pin!(async {
-            let read_proc = move || has_mapped(thread, inode_of(shared_file));
-            match notifier.pool().run(read_proc).await? {
-                Some(is_mapped) => Ok(is_mapped),
-                // The daemon may not read the thread's mappings. Make the kernel write its dirty pages back instead, so
-                // that `note_store` sees any store.
-                None => notifier.drop_cache(&shared).await.map(|()| is_memory()),
-            }
-        });
-        let timeout = pin!(tree.sleep(MAPPING_TIMEOUT));
-        // An error or a timeout refuses the write too.
-        let is_known_unmapped =
-            matches!(select(is_mapped, timeout).await, Either::Left((Ok(false), _)));
-        if !is_known_unmapped {
-            return Err(refusal(libc::EIO, &shared));
+        // A mapping is enough for the refusal, because the kernel may hold stores that it has not written back yet.
+        if has_stale_memory(&memory) || may_have_mapped(context, &memory, thread).await {
+            return Err(refusal(libc::EIO, &memory));
         }
     }
     Ok(())
+}
+
+/// Whether `written` may hold data that `memory` coordinates: it is open for changes in place (reading and writing),
+/// and lies in the same directory. An empty file, such as a plain lock file, is no memory.
+fn is_data_file_of(written: &OpenFile, memory: &OpenFile) -> bool {
+    let (directory, is_in_place) = {
+        let state = &written.draft.lock().state;
+        (state.entry.parent, state.has_read_write_handle())
+    };
+    let entry = &memory.draft.lock().state.entry;
+    is_in_place
+        && memory.instance.file != written.instance.file
+        && entry.parent == directory
+        && entry.size > 0
+}
+
+/// Whether the thread has mapped `memory`. An error or a timeout counts as yes.
+async fn may_have_mapped(context: &Context, memory: &Arc<OpenFile>, thread: u32) -> bool {
+    let Context { tree, notifier, .. } = context;
+    let inode = inode_of(memory.instance.file);
+    let is_mapped = pin!(async {
+        let read_proc = move || has_mapped(thread, inode);
+        match notifier.pool().run(read_proc).await? {
+            Some(is_mapped) => Ok(is_mapped),
+            // The daemon may not read the thread's mappings. Make the kernel write its dirty pages back instead, so
+            // that `note_store` sees any store.
+            None => notifier.drop_cache(memory).await.map(|()| has_stale_memory(memory)),
+        }
+    });
+    let timeout = pin!(tree.sleep(MAPPING_TIMEOUT));
+    !matches!(select(is_mapped, timeout).await, Either::Left((Ok(false), _)))
 }

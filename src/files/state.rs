@@ -77,7 +77,7 @@ impl Default for Timing {
 /// 1. The node [loads](Self::load) it before the mount, with the drafts, locks and records of the previous daemon. From
 ///    then on changes of the tree are committed.
 /// 2. The mount [attaches](Notifier::attach) the kernel, and then the node [starts](Self::start) the background jobs.
-/// 3. Before an orderly unmount, the node calls [`Writeback::write_back_all`]. Drafts that cannot be published stay in
+/// 3. Before an orderly unmount, the node calls [`Writeback::publish_all`]. Drafts that cannot be published stay in
 ///    the data directory for the next daemon.
 /// 4. The jobs end when the node has stopped, or when this is dropped.
 ///

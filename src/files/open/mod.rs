@@ -4,20 +4,23 @@
 //! *published* as the file's next version ([`crate::publish`]), and which must survive a restart of the daemon until
 //! then.
 //!
-//! - [`OpenFile`] is one open version of a file: its draft, its locks, and what the kernel has cached of it.
-//! - [`Draft`] has the content, and carries out reads and writes. [`edits`] tracks which bytes have changed, and
-//!   [`SentParts`] which were uploaded ahead of the commit.
+//! - [`OpenFile`] is one open version of a file: its draft, and what the kernel has cached of it.
+//! - [`Draft`] has the content, and carries out reads and writes. [`changed_ranges`], [`overwrites`] and
+//!   [`unread_changes`] track which bytes have changed, and [`SentParts`] which were uploaded ahead of the commit.
 //! - [`DraftState`] is the draft's metadata, including its handles and its [`Stage`]. [`stored`] encodes it.
 //! - A changed draft is saved in a [`spool`] file of its own, and an unchanged one in one of the shared [`slots`].
 
+mod changed_ranges;
 mod draft;
-mod edits;
+mod overwrites;
 mod sent;
+mod sharing;
 mod slots;
 mod spool;
 mod stage;
 mod state;
 mod stored;
+mod unread_changes;
 
 use parking_lot::Mutex;
 
@@ -26,8 +29,9 @@ use super::tables::PieceId;
 
 pub use draft::{Draft, DraftDirectory, LOCAL, NotedLocks, SplitAppend};
 pub use sent::{BlockInFlight, SentBlock, SentParts};
+pub use sharing::Sharing;
 pub use stage::{Failure, Stage};
-pub use state::{Change, DraftState, Opener, Origin, Sharing};
+pub use state::{Change, DraftState, Opener, Origin};
 pub use stored::StoredDraft;
 
 /// Proof that the caller holds the *writer's lock* of an [`OpenFile`]. A function that needs the content to stay as it
@@ -46,13 +50,26 @@ pub struct OpenFile {
     pub(super) appends: Mutex<AppendHabit>,
 }
 
-/// Tracks whether a program calls `fsync` after each append. If so, the append itself already waits for the commit.
+/// Tracks whether a program calls `fsync` after each append. If so, the append itself waits for the commit,
+/// which the `fsync` would do anyway. The bytes are then safe even if the machine is lost between the two calls.
 #[derive(Default)]
 pub(super) struct AppendHabit {
     /// The number of appends since the last `fsync`.
-    pub since_sync: u64,
+    since_sync: u64,
     /// Whether exactly one append came between the last two calls of `fsync`.
-    pub syncs_each: bool,
+    syncs_each: bool,
+}
+
+impl AppendHabit {
+    /// Counts an append, and returns whether an `fsync` is expected to follow it.
+    pub fn note_append(&mut self) -> bool {
+        self.since_sync += 1;
+        self.syncs_each && self.since_sync == 1
+    }
+
+    pub fn note_sync(&mut self) {
+        self.syncs_each = std::mem::take(&mut self.since_sync) == 1;
+    }
 }
 
 /// Tracks whether the kernel's page cache may have other bytes than the draft.
@@ -67,13 +84,16 @@ pub(super) struct KernelView {
     /// How many of these changes the kernel's cache was invalidated for.
     pub invalidated: u64,
     /// An invalidation is scheduled, and has not begun yet.
+    // RENAME is_scheduled -> is_invalidation_scheduled
     pub is_scheduled: bool,
-    /// The drafts from before the changes that are not invalidated yet. A mapping may still have their bytes, which
-    /// must not be taken for a program's changes when the kernel writes them back. It is empty unless the file may be
-    /// mapped.
+    /// The drafts that the daemon has replaced since the last invalidation. A memory mapping may still have their
+    /// bytes, which must not be taken for a program's changes when the kernel writes them back. It is empty unless the
+    /// file may be mapped.
+    // RENAME earlier -> superseded_drafts
     pub earlier: Vec<Draft>,
     /// Whether no pages of another version remain from an earlier use of the same inode. Either the kernel has dropped
     /// them while opening the file, or the inode was last used for this same version.
+    // RENAME matches_draft -> has_no_pages_of_other_version
     pub matches_draft: bool,
     /// A write has failed, so a mapping may have bytes that the draft lacks.
     pub has_failed_write: bool,

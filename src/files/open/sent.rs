@@ -13,9 +13,9 @@ use litefs_py_blocks::BlockId;
 #[derive(Debug, Clone, Copy)]
 pub struct SentBlock {
     pub id: BlockId,
-    /// The version of the set of voters that this quorum belongs to. It keeps a block that new voters may lack from
+    /// Identifies the set of voters that this quorum belongs to. It keeps a block that new voters may lack from
     /// being published.
-    pub voters_number: i64,
+    pub voter_set_id: i64,
 }
 
 /// A range that is being sent as a block.
@@ -33,8 +33,8 @@ pub struct BlockInFlight {
 pub struct SentParts {
     /// The ids under which the cluster has these pieces, by their index.
     pub pieces: BTreeMap<usize, PieceId>,
-    /// The lowest `voters_number` among the blocks that were sent.
-    pub voters_number: Option<i64>,
+    /// The lowest `voter_set_id` among the blocks that were sent.
+    pub voter_set_id: Option<i64>,
     /// The oldest one comes first.
     pub sending: VecDeque<BlockInFlight>,
     /// The ranges whose last byte was written just now.
@@ -44,6 +44,7 @@ pub struct SentParts {
 }
 
 impl SentParts {
+    // RENAME is_empty -> has_not_begun
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty() && self.sending.is_empty()
     }
@@ -79,8 +80,8 @@ impl SentParts {
                 self.pieces.insert(index, in_block(block.id, within));
             }
         }
-        self.voters_number =
-            Some(self.voters_number.map_or(block.voters_number, |n| n.min(block.voters_number)));
+        self.voter_set_id =
+            Some(self.voter_set_id.map_or(block.voter_set_id, |n| n.min(block.voter_set_id)));
     }
 
     pub fn blocks(&self) -> BTreeSet<BlockId> {

@@ -11,12 +11,14 @@
 //! | 1 MiB | The id of each piece (8 bytes), which says whether the cluster or this spool has its bytes |
 //! | After the ids of the largest possible file | The content that only this node has, at its offsets in the file |
 //!
-//! Its name is `draft2-FILE-INSTANCE-SERIAL`. `FILE` is the file's id, and `INSTANCE` tells its open versions apart.
+//! Its name is `draft2-FILE-INSTANCE-SERIAL`. The first two numbers identify the open file, which gets a new draft with
+//! the next `SERIAL` after each commit. That draft normally creates a new spool, and writes the state last, so a spool
+//! without a state is incomplete.
 //!
-//! After each commit, the open file gets a new draft with the next `SERIAL`. That draft normally creates a new spool,
-//! and writes the state last, so a spool without a state is incomplete. The draft of a large file reuses the old spool
-//! instead, and adds `-VERSION` to the name, the version of the file that it begins with. After a power loss, a state
-//! with another version than the name is thereby known to be left over from an earlier draft.
+//! The draft of a large file reuses the old spool instead. It writes its state, and then renames the spool, adding the
+//! `VERSION` of the file that it begins with. So `draft2-5-0-0` becomes `draft2-5-0-1-70`, and then `draft2-5-0-2-71`.
+//! Neither step is synced. If a state has another version than the name after a power loss, it is thereby known to be
+//! left over from an earlier draft.
 
 use std::fs::{self, File};
 use std::io;
@@ -51,8 +53,8 @@ pub struct Spool {
     path: PathBuf,
     /// The size of the largest file for whose piece ids it has room. That is less in spools of old releases.
     file_bytes_max: u64,
-    /// Whether the file may survive a power loss: this daemon has synced it, or has found it at its start.
-    is_durable: bool,
+    /// Whether the file may survive a power loss: this daemon has tried to sync it, or has found it at its start.
+    may_be_on_disk: bool,
 }
 
 impl Spool {
@@ -60,7 +62,7 @@ impl Spool {
         let path = directory.join(name_of(instance, serial));
         let file =
             File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-        Ok(Self { file, path, file_bytes_max: FILE_BYTES_MAX, is_durable: false })
+        Ok(Self { file, path, file_bytes_max: FILE_BYTES_MAX, may_be_on_disk: false })
     }
 
     /// Opens the spools in a directory. Each comes with its instance and its serial number.
@@ -83,7 +85,7 @@ impl Spool {
             let parsed = path.file_name().and_then(|name| parse_name(name.to_str()?));
             if let Some((instance, serial, file_bytes_max)) = parsed {
                 let file = File::options().read(true).write(true).open(&path)?;
-                let spool = Self { file, path, file_bytes_max, is_durable: true };
+                let spool = Self { file, path, file_bytes_max, may_be_on_disk: true };
                 spools.push((instance, serial, spool));
             }
         }
@@ -95,7 +97,7 @@ impl Spool {
         self.path.file_name()?.to_str()?.split('-').nth(4)?.parse().ok()
     }
 
-    /// Renames a reused spool for its new draft, which began with this `version`.
+    /// Renames a reused spool for its new draft, which began with this `version`. Call it after [`Self::write_state`].
     pub fn add_version_to_name(
         &mut self,
         instance: FileInstance,
@@ -105,8 +107,9 @@ impl Spool {
         self.rename(&format!("{}-{version}", name_of(instance, serial)))
     }
 
-    /// Removes the version from the name, if it has one. A daemon that was killed while it reused the spool may have
-    /// left the previous draft's version there, which would later make a valid state look left over.
+    /// Removes the version from the name, if it has one. Call it when a spool is loaded. If the previous daemon was
+    /// killed between writing a state and renaming, the name has the previous draft's version. After a later power
+    /// loss, that would make the valid state look left over.
     pub fn remove_version_from_name(
         &mut self,
         instance: FileInstance,
@@ -125,8 +128,8 @@ impl Spool {
         Ok(())
     }
 
-    pub fn is_durable(&self) -> bool {
-        self.is_durable
+    pub fn may_be_on_disk(&self) -> bool {
+        self.may_be_on_disk
     }
 
     pub fn write_state(&self, state: &[u8]) -> io::Result<()> {
@@ -141,7 +144,7 @@ impl Spool {
     pub fn state(&self) -> io::Result<Vec<u8>> {
         let mut len = [0; 4];
         read_or_zeros(&self.file, &mut len, 0)?;
-        // The limit keeps a damaged length from causing a huge allocation.
+        // This loose limit only keeps a damaged length from causing a huge allocation.
         let mut state = vec![0; PIECES_OFFSET.min(u32::from_be_bytes(len).into()) as usize];
         read_or_zeros(&self.file, &mut state, 4).map(|()| state)
     }
@@ -205,14 +208,15 @@ impl Spool {
     }
 
     pub fn sync(&mut self) -> io::Result<()> {
-        self.is_durable = true;
+        self.may_be_on_disk = true;
         self.file.sync_all().and_then(|()| durable::sync_parent(&self.path))
     }
 
     /// Removes the file. If it was synced, so is its removal, so that it does not come back after a power loss.
     pub fn remove(&self) {
-        let removed = fs::remove_file(&self.path)
-            .and_then(|()| if self.is_durable { durable::sync_parent(&self.path) } else { Ok(()) });
+        let removed = fs::remove_file(&self.path).and_then(|()| {
+            if self.may_be_on_disk { durable::sync_parent(&self.path) } else { Ok(()) }
+        });
         if let Err(error) = removed {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove the local copy of replicated writes from the data directory");
         }

@@ -12,6 +12,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use super::sharing::Sharing;
 use super::stage::Stage;
 use crate::choice::WritePattern;
 use crate::tables::{Entry, Locker, NewAttributes, Permissions};
@@ -26,6 +27,8 @@ pub enum Change {
     /// All writes used `O_APPEND`.
     Appended,
     /// The file was changed in any other way.
+    #[serde(rename = "Rewritten")]
+    // RENAME Rewritten -> Other
     Rewritten,
 }
 
@@ -34,41 +37,13 @@ pub enum Change {
 pub struct Opener {
     pub pid: u32,
     /// The handle is open for reading and writing, as a shared, writable mapping requires.
+    #[serde(rename = "may_map")]
+    // RENAME may_map -> is_read_write
     pub may_map: bool,
     /// The handle was opened with `O_TRUNC`, and cannot have read any committed version since. So what it writes
     /// depends on no earlier content. This is not saved, and is false after a restart of the daemon.
     #[serde(skip)]
     pub rewrites: bool,
-}
-
-/// Detects a file that programs on two nodes use as shared memory, which two machines cannot provide.
-///
-/// Such programs, like LMDB, each take a shared lock on the file and then map it. The node that had the lock first may
-/// go on. On the other node, this state advances, and [`crate::shared_memory`] refuses what would corrupt the data.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Sharing {
-    /// No local program has joined another node's lock.
-    #[default]
-    Nothing,
-    /// These local lock owners can map the file, and have *joined*: they took a shared lock that another node had too.
-    Lock(BTreeSet<Locker>),
-    /// One of them has also changed the file through a mapping. This state is final.
-    Memory,
-}
-
-impl Sharing {
-    /// Notes that a lock owner has got its first lock on the file. It is listed if it `has_joined` another node's lock,
-    /// and otherwise taken off the list. Returns whether `self` has changed.
-    pub fn note_lock(&mut self, locker: Locker, has_joined: bool) -> bool {
-        let mut lockers = match self {
-            Self::Nothing => BTreeSet::new(),
-            Self::Lock(lockers) => std::mem::take(lockers),
-            Self::Memory => return false,
-        };
-        let has_changed = if has_joined { lockers.insert(locker) } else { lockers.remove(&locker) };
-        *self = if lockers.is_empty() { Self::Nothing } else { Self::Lock(lockers) };
-        has_changed
-    }
 }
 
 /// Whether the cluster had the file's name when the draft began.
@@ -119,8 +94,12 @@ pub struct Users {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Edits {
     /// The smallest size to which they have truncated the file, or `None` if they have not.
+    #[serde(rename = "cut")]
+    // RENAME cut -> truncated_to
     pub cut: Option<u64>,
     /// How many written ranges the draft's spool (its local file) lists.
+    #[serde(rename = "ranges")]
+    // RENAME ranges -> listed_range_count
     pub ranges: usize,
     /// The most recent written range, which the spool does not list yet.
     pub last_range: Range<u64>,
@@ -130,6 +109,8 @@ pub struct Edits {
     /// The newest version of the file that this node knew at the first change.
     pub seen_version: i64,
     /// The file locks under which the changes were made. If one of them is lost, the draft must not be published.
+    #[serde(rename = "guards")]
+    // RENAME guards -> lock_owners
     pub guards: BTreeSet<Locker>,
 }
 
@@ -149,8 +130,26 @@ impl DraftState {
         self.handles.values().any(|writes| *writes)
     }
 
-    pub fn may_be_mapped(&self) -> bool {
+    pub fn is_writing_handle(&self, handle: u64) -> bool {
+        self.handles.get(&handle) == Some(&true)
+    }
+
+    pub fn has_writer_besides(&self, handle: u64) -> bool {
+        self.handles.iter().any(|(other, writes)| *other != handle && *writes)
+    }
+
+    pub fn opener_pid(&self, handle: u64) -> Option<u32> {
+        self.users.openers.get(&handle).map(|opener| opener.pid)
+    }
+
+    /// Whether a handle is open for both reading and writing.
+    pub fn has_read_write_handle(&self) -> bool {
         self.users.openers.values().any(|opener| opener.may_map)
+    }
+
+    /// Whether a program may have a shared, writable memory mapping of the file, which needs a read-write handle.
+    pub fn may_be_mapped(&self) -> bool {
+        self.has_read_write_handle()
     }
 
     /// Classifies the changes for the conflict policy in [`crate::choice`].
@@ -166,9 +165,9 @@ impl DraftState {
         let mut writers = self.handles.iter().filter(|(_, writes)| **writes);
         let all_writers_rewrite = self.has_writer() && writers.all(|(handle, _)| rewrites(handle));
         // A program may read the file, truncate it to zero and write it back. That counts as a change in place if a
-        // writer can read (`may_be_mapped`), and the opened version was already outdated at the first change.
+        // writer can read, and the opened version was already outdated at the first change.
         let may_have_read_outdated =
-            self.may_be_mapped() && self.edits.seen_version > self.entry.version;
+            self.has_read_write_handle() && self.edits.seen_version > self.entry.version;
         let was_cut_to_zero = self.edits.cut == Some(0);
         match self.change {
             Change::Emptied => WritePattern::Emptied,
@@ -178,6 +177,13 @@ impl DraftState {
             }
             _ => WritePattern::InPlace,
         }
+    }
+
+    /// Forgets all handles, because they have ended with their mount.
+    pub fn forget_handles(&mut self) {
+        self.handles.clear();
+        self.users.openers.clear();
+        self.users.unreported_handles.clear();
     }
 
     /// Notes that the writes went to `lost+found`, which each handle that can write has to report.

@@ -9,8 +9,9 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use super::sharing::Sharing;
 use super::stage::{Failure, Stage};
-use super::state::{Change, DraftState, Edits, Opener, Origin, Sharing, Users};
+use super::state::{Change, DraftState, Edits, Opener, Origin, Users};
 use crate::old_formats;
 use crate::tables::Entry;
 
@@ -106,7 +107,7 @@ impl StoredDraft {
 mod tests {
     use super::*;
     use crate::open::stage::Stage;
-    use crate::open::state::{Change, Sharing};
+    use crate::open::state::Change;
 
     /// File 5, "f", mode 0o644, 3 bytes, version 9, rewritten through handle 2. The flags say overdue, nameless,
     /// fenced.

@@ -59,10 +59,10 @@ impl Call<'_> {
                     self.clear_set_id(instance).await?;
                 }
                 let mode = if is_mapped {
-                    WriteMode::Mapped(handle.0)
+                    WriteMode::Mapped { handle: handle.0 }
                 } else if flags.appends() {
                     // By its number, an append that the kernel resends after a restart is not made twice.
-                    WriteMode::Append(self.request.number())
+                    WriteMode::Append { request: self.request.number() }
                 } else {
                     WriteMode::AtOffset
                 };

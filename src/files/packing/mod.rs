@@ -9,34 +9,28 @@
 //! [`Packer::pack`] *packs* them: it reads each loose range, sends it to a quorum as a block, and points the file at
 //! that block. The old pieces are then unused, and *expire*: they are deleted a little later.
 //!
-//! Format 1 of the tree, from early releases, had no blocks. Packing converts its files too, and [`Packer::upgrade`]
-//! then shrinks the tree.
-//!
 //! # Rules
 //!
-//! - **Packing is invisible.** Packing replaces only the pieces that it has read, moves later patches onto them, and
-//!   keeps the file's version. Open files switch to the new pieces. Without it, an append during the packing is lost,
-//!   writers get false conflicts, or pieces expire beneath a reader.
+//! - **Packing is invisible.** Packing replaces only the pieces that it has read, rebases later patches onto the
+//!   block's pieces, and keeps the file's version. Open files switch to the new pieces. Otherwise an append during the
+//!   packing would be lost, writers would get false conflicts, or pieces would expire beneath a reader.
+
+mod upgrade;
 
 use std::sync::Arc;
 
 use futures::executor::block_on;
 
-use super::context::Context;
-use super::error::{FileError, Result};
-use super::open::SentBlock;
-use super::queue::ChangeKind;
-use super::sending::{WINDOW_RANGES, until_sent};
-use super::tables::{
+use crate::context::Context;
+use crate::error::{FileError, Result};
+use crate::open::SentBlock;
+use crate::queue::ChangeKind;
+use crate::sending::{WINDOW_RANGES, until_sent};
+use crate::tables::{
     FileId, HOLE, PIECE_BYTES, PieceId, RANGE_PIECES, Tables, in_block, is_loose, pieces_of_range,
-    schema,
 };
-use super::tree::Tree;
-use litefs_py_base::members::FilesUpgrade;
+use crate::tree::Tree;
 use litefs_py_blocks::{BLOCK_BYTES, Content};
-
-/// A larger tree is not rebuilt (with VACUUM), because that keeps the whole tree in memory, several times.
-const REBUILD_BYTES_MAX: u64 = 512 << 20;
 
 /// One range of a file, with the block that was made of it.
 struct PackedRange {
@@ -56,14 +50,17 @@ fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[PackedRange]) -> 
     let mut pieces = tables.entries().pieces(file)?;
     for PackedRange { range, old, block } in packed {
         // This fails if the Raft voters have changed since the block was sent, because the new quorum may lack it.
-        tables.voters().check(block.voters_number)?;
+        tables.voters().check(block.voter_set_id)?;
         let indices = pieces_of_range(*range, pieces.len());
-        for (index, (piece, old)) in pieces[indices].iter_mut().zip(old).enumerate() {
-            // This returns an id for the present content of `piece` that is based on the block, or `None` if `piece`
-            // is neither `old` nor a patch on `old`.
-            if *old != HOLE
-                && let Some(moved) =
-                    tables.pieces().move_onto(*piece, *old, in_block(block.id, index))?
+        for (index_in_range, (piece, old)) in pieces[indices].iter_mut().zip(old).enumerate() {
+            // A hole takes no space, and stays a hole.
+            if *old == HOLE {
+                continue;
+            }
+            // `move_onto` returns an id for the present content of `piece` that is based on the block, or `None` if
+            // `piece` is neither `old` nor a patch on `old`.
+            if let Some(moved) =
+                tables.pieces().move_onto(*piece, *old, in_block(block.id, index_in_range))?
             {
                 cov_mark::hit!(packing_moves_an_unchanged_range);
                 *piece = moved;
@@ -85,7 +82,7 @@ fn read_range(tree: &Tree, pieces: &[PieceId], len: u64) -> Result<Content> {
     Ok(Content::from_bytes(bytes))
 }
 
-/// Packs loose files, and rebuilds a tree that cannot shrink.
+/// Packs loose files, and upgrades a tree from early releases ([`upgrade`]).
 pub struct Packer {
     context: Arc<Context>,
 }
@@ -100,16 +97,7 @@ impl Packer {
         if !self.context.tree.leads() || !self.context.tree.exists() {
             return Ok(());
         }
-        block_on(self.store_newest_format())?;
-        // The files of format 1 are not in `loose_files` yet. Each transaction examines some of them, and lists the
-        // loose ones.
-        while self.context.tree.read(|tables| tables.loose_files().unexamined_up_to())? > 0 {
-            block_on(
-                self.context
-                    .queue
-                    .submit(ChangeKind::Small, |tables| tables.loose_files().examine_old_files()),
-            )?;
-        }
+        self.list_old_loose_files()?;
         let mut previous_file = 0;
         let mut failure = None;
         while let Some(file) =
@@ -130,21 +118,11 @@ impl Packer {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Upgrades the schema of an old tree to the newest format. Any transaction does that, and `fold` commits an empty
-    /// one.
-    async fn store_newest_format(&self) -> Result<()> {
-        if self.context.tree.stored_format()? == schema::FORMAT {
-            Ok(())
-        } else {
-            self.context.queue.fold().await
-        }
-    }
-
     /// Packs all loose ranges of a file, a few in each transaction.
     fn pack_file(&self, file: FileId) -> Result<()> {
         let mut next_range = 0;
         loop {
-            // The hold keeps the pieces from being deleted early if a program replaces them while they are read.
+            // This guard keeps the pieces from being deleted early if a program replaces them while they are read.
             let _hold = self.context.tree.holds.take();
             // A program may keep changing the file, so each batch begins with its newest pieces.
             let size_and_pieces = self.context.tree.read(|tables| {
@@ -182,43 +160,6 @@ impl Packer {
                 .submit(ChangeKind::Small, move |tables| tables.loose_files().note_packed(file)),
         )
     }
-
-    /// Reports the progress of the upgrade from format 1. When all old files are packed, it rebuilds the tree, so that
-    /// the tree can give free pages back to the disk. Call it on the leader.
-    pub async fn upgrade(&self) -> Result<FilesUpgrade> {
-        if !self.context.tree.exists() {
-            return Ok(FilesUpgrade::Done);
-        }
-        self.store_newest_format().await?;
-        let tree = Arc::clone(&self.context.tree);
-        let progress = self.context.slow_pool.try_run(move || tree.read(upgrade_progress)).await?;
-        if let Some(progress) = progress {
-            return Ok(progress);
-        }
-        let rebuild = |tables: &Tables<'_>| {
-            if tables.pages().can_shrink()? { Ok(()) } else { tables.pages().rebuild() }
-        };
-        self.context.queue.submit(ChangeKind::Rebuild, rebuild).await.map(|()| FilesUpgrade::Done)
-    }
-}
-
-/// Returns the step that the upgrade from format 1 has reached, or `None` if the tree can be rebuilt now.
-fn upgrade_progress(tables: &Tables<'_>) -> Result<Option<FilesUpgrade>> {
-    let files = tables.loose_files().count_old()?;
-    let used_bytes = tables.pages().used_bytes()?;
-    Ok(if files > 0 || tables.loose_files().unexamined_up_to()? > 0 {
-        Some(FilesUpgrade::Packing { files })
-    } else if tables.pages().can_shrink()? {
-        // The tree was rebuilt already, or never had format 1.
-        Some(FilesUpgrade::Done)
-    } else if used_bytes.saturating_sub(tables.pieces().unused_bytes()?) > REBUILD_BYTES_MAX {
-        // The tree will be too large even after its unused pieces have expired.
-        Some(FilesUpgrade::DoneWithoutRebuild)
-    } else if used_bytes > REBUILD_BYTES_MAX {
-        Some(FilesUpgrade::Expiring)
-    } else {
-        None
-    })
 }
 
 #[cfg(test)]
@@ -239,7 +180,7 @@ mod tests {
         let [a, b, c] =
             [1, 2, 3].map(|byte| tables.pieces().store(&Piece::new(vec![byte])).unwrap());
         let (block, _) = tables.blocks().register([7; 32], 2 * PIECE_BYTES).unwrap();
-        let sent = SentBlock { id: block.id, voters_number: 0 };
+        let sent = SentBlock { id: block.id, voter_set_id: 0 };
         let packed = [PackedRange { range: 0, old: vec![a, b], block: sent }];
         let [first, second] = [0, 1].map(|at| in_block(block.id, at));
         for (pieces, expected) in [([a, c], [first, c]), ([a, b], [first, second])] {

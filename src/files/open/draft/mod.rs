@@ -1,0 +1,200 @@
+//! The content of an open file as programs on this node see it: the version that they opened, and their writes since.
+//!
+//! Committing each write would be too slow. So the writes collect in a [`Draft`], until [`crate::publish`] *publishes*
+//! it, that is, commits it as the file's next version in the *tree*, the replicated SQLite database of all ordinary
+//! files. The content is a list of *pieces* of 64 KiB, and the id of each says where its bytes are:
+//!
+//! | Id | The bytes are |
+//! |---|---|
+//! | [`HOLE`] (0) | Zeros |
+//! | [`LOCAL`] (-1) | In the draft's [`Spool`], a sparse file in the node's data directory |
+//! | Above `HOLE` | In the cluster: in the tree, or in a *block*, a file beside the tree with 4 MiB of a large file |
+//!
+//! [`Draft::new`] begins with the pieces of the opened version, the *base*. This file has the type and its reads. The
+//! other operations are in these modules:
+//!
+//! - [`editing`] applies writes and truncations, with the help of [`copying`] and [`written`].
+//! - [`saving`] keeps the draft on the disk, so that it survives a restart of the daemon.
+//! - [`rebasing`] starts the next draft after a commit, with the new version as its base.
+
+mod copying;
+mod editing;
+mod rebasing;
+mod saving;
+mod written;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use crate::error::{FileError, Result};
+use crate::instance::FileInstance;
+use crate::open::overwrites::Overwrites;
+use crate::open::sent::SentParts;
+use crate::open::slots::Slots;
+use crate::open::spool::Spool;
+use crate::open::state::DraftState;
+use crate::open::unread_changes::UnreadChanges;
+use crate::tables::{Entry, HOLE, PIECE_BYTES, PieceId, block_of, is_patch};
+use crate::tree::Tree;
+
+/// The id of a piece whose bytes are in the spool.
+pub const LOCAL: PieceId = -1;
+
+/// Drafts leave this much of the disk to the Raft log and the databases.
+const FREE_BYTES_MIN: u64 = 256 << 20;
+
+/// Where the drafts of a node are kept.
+pub struct DraftDirectory {
+    path: PathBuf,
+    slots: Slots,
+}
+
+/// An append that the kernel may have split into two requests, of which only the first has arrived.
+#[derive(Clone, Copy)]
+pub struct SplitAppend {
+    pub thread: u32,
+    /// When the first request arrived.
+    pub at: Instant,
+}
+
+/// Caches the lookup of the file locks that a writing thread holds. While the thread and the generation stay the same,
+/// `state.edits.lock_owners` has those locks already.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct NotedLocks {
+    pub thread: u32,
+    /// The generation of the node's list of locks at that time.
+    pub generation: u64,
+}
+
+/// One open version of a file, with the writes that programs on this node have made to it.
+pub struct Draft {
+    /// The metadata, which is saved for the next daemon. `state.entry` has the present size, and the base's version.
+    pub(crate) state: DraftState,
+    /// The present content, with one id for each piece.
+    pub(crate) pieces: Vec<PieceId>,
+    /// The pieces of the version that the draft began with, its *base*. `None` means that only the previous daemon knew
+    /// them.
+    pub(crate) base: Option<Vec<PieceId>>,
+    /// Copies of the base's pieces that the cluster is about to delete, by their index. A merge needs them to tell what
+    /// another node has changed.
+    pub(crate) base_copies: BTreeMap<usize, Arc<[u8]>>,
+    /// Small writes into a large file, which are laid over the cluster's pieces instead of copying those.
+    pub(crate) overwrites: Overwrites,
+    /// The bytes of other nodes that merges have put into the content, and that no program has read since.
+    pub(crate) unread_changes: UnreadChanges,
+    /// What was uploaded ahead of the commit, and how much is left. Each change has to update this.
+    pub(crate) sent: SentParts,
+    /// When it was first changed. It is `None` if it is unchanged, or was changed under the previous daemon.
+    pub(crate) changed_at: Option<Instant>,
+    /// While this is set, publishing waits, so that it does not commit half of a write.
+    pub(crate) split_append: Option<SplitAppend>,
+    pub(crate) noted_locks: Option<NotedLocks>,
+    /// The threads that have changed it. 0 stands for unknown ones, such as those under the previous daemon.
+    pub(crate) writers: BTreeSet<u32>,
+    directory: Arc<DraftDirectory>,
+    /// Identifies this draft among the versions of the file that are open on this node.
+    instance: FileInstance,
+    /// It rises with each rebase, so that the next daemon can tell the newest spool or slot of the instance.
+    serial: u64,
+    /// Where the draft is saved: in a slot of a shared file until it is changed, and in a spool from then on. If the
+    /// disk is full, it may have neither, and can still be read.
+    slot: Option<u64>,
+    spool: Option<Spool>,
+}
+
+impl Draft {
+    /// Returns an unchanged draft of the version with this entry and these pieces. The draft gets a random stamp, which
+    /// its commit stores in the tree. A retried commit finds out from that stamp that the first attempt has succeeded.
+    pub fn new(
+        directory: &Arc<DraftDirectory>,
+        instance: FileInstance,
+        entry: Entry,
+        pieces: Vec<PieceId>,
+    ) -> Self {
+        let state = DraftState {
+            base_size: entry.size,
+            entry: Entry { stamp: rand::random(), ..entry },
+            ..DraftState::default()
+        };
+        Self {
+            state,
+            base: Some(pieces.clone()),
+            pieces,
+            base_copies: BTreeMap::new(),
+            overwrites: Overwrites::default(),
+            unread_changes: UnreadChanges::default(),
+            sent: SentParts::default(),
+            changed_at: None,
+            split_append: None,
+            noted_locks: None,
+            writers: BTreeSet::new(),
+            directory: Arc::clone(directory),
+            instance,
+            serial: 0,
+            slot: None,
+            spool: None,
+        }
+    }
+
+    pub fn instance(&self) -> FileInstance {
+        self.instance
+    }
+
+    /// Returns all pieces that the draft refers to: those of its content, its base, its upload and its unread changes.
+    pub fn referenced_pieces(&self) -> impl Iterator<Item = PieceId> {
+        let content_and_base = self.pieces.iter().chain(self.base.iter().flatten());
+        content_and_base
+            .chain(self.sent.pieces.values())
+            .copied()
+            .chain(self.unread_changes.pieces())
+    }
+
+    /// Whether reading these bytes may need a block. A patch, a piece that is stored as its differences from another
+    /// piece, may be based on a block.
+    pub fn reads_blocks(&self, offset: u64, len: u64) -> bool {
+        let mut indices = offset / PIECE_BYTES..offset.saturating_add(len).div_ceil(PIECE_BYTES);
+        indices.end = indices.end.min(self.pieces.len() as u64);
+        indices
+            .map(|index| self.pieces[index as usize])
+            .any(|id| block_of(id).is_some() || is_patch(id))
+    }
+
+    /// Reads `len` bytes, or fewer at the end of the file.
+    pub fn read(&self, tree: &Tree, offset: u64, len: u64) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; len.min(self.state.entry.size.saturating_sub(offset)) as usize];
+        let mut unfilled = bytes.as_mut_slice();
+        let mut position = offset;
+        while !unfilled.is_empty() {
+            let index = (position / PIECE_BYTES) as usize;
+            let offset_in_piece = (position % PIECE_BYTES) as usize;
+            let id = self.pieces.get(index).copied().unwrap_or(HOLE);
+            // Each round reads from one piece, or from a run of local pieces, which lie next to each other in the
+            // spool.
+            let following =
+                self.pieces.iter().skip(index + 1).take(unfilled.len() / PIECE_BYTES as usize);
+            let piece_count =
+                1 + following.take_while(|next| id == LOCAL && **next == LOCAL).count();
+            let part_len = unfilled.len().min(piece_count * PIECE_BYTES as usize - offset_in_piece);
+            let (part, rest) = unfilled.split_at_mut(part_len);
+            match id {
+                HOLE => {}
+                LOCAL => self.spool.as_ref().ok_or(FileError::PieceGone)?.read(position, part)?,
+                id => {
+                    // A stored piece may be short. Zeros follow its bytes.
+                    let piece = tree.read(|tables| tables.pieces().read(id))?;
+                    let stored_end = piece.len().min(offset_in_piece + part.len());
+                    let stored = piece.get(offset_in_piece..stored_end).unwrap_or_default();
+                    part[..stored.len()].copy_from_slice(stored);
+                    if let Some(spool) = &self.spool {
+                        self.overwrites.apply_to(part, position, spool)?;
+                    }
+                }
+            }
+            position += part.len() as u64;
+            unfilled = rest;
+        }
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,180 @@
+//! Uploads content ahead of the transaction that *publishes* (commits) it as a file's next version.
+//!
+//! A file consists of *ranges* of 4 MiB, and these of *pieces* of 64 KiB. Each piece that the cluster lacks has the id
+//! [`LOCAL`], and gets there in one of three ways:
+//!
+//! 1. A range with enough local pieces goes to a quorum of the nodes as a *block*, an immutable file outside the Raft
+//!    log ([`Sender::start_block`]).
+//! 2. Other local pieces go into the *tree*, the replicated SQLite database of all ordinary files, in transactions of
+//!    their own ([`Sender::store_pieces`]).
+//! 3. The last few of those are returned in an [`Upload`], for the publishing transaction to store.
+//!
+//! This file has these steps. [`drafts`] applies them to the writes to an open file, and [`stream`] to the copy of a
+//! database that becomes an ordinary file.
+//!
+//! Uploaded content that no version uses *expires*: the cluster deletes it after a while, unless it is renewed.
+
+mod drafts;
+mod stream;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
+
+use crate::error::{FileError, Result};
+use crate::merge::Upload;
+use crate::open::{LOCAL, SentBlock, SentParts};
+use crate::queue::{BATCH_BYTES, ChangeKind, CommitQueue};
+use crate::tables::{PIECE_BYTES, Piece, PieceId, Tables};
+use crate::tree::Tree;
+use litefs_py_blocks::{BlockId, Content};
+
+/// A writer waits while this many ranges of its file are being sent.
+pub const WINDOW_RANGES: usize = 4;
+
+/// How many blocks are sent at the same time. Each one is in memory meanwhile.
+const SENDING_MAX: usize = 8;
+
+/// Waits for the result of [`Sender::start_block`].
+pub async fn until_sent(task: JoinHandle<Result<SentBlock>>) -> Result<SentBlock> {
+    task.await.map_err(|_| FileError::stopping())?
+}
+
+/// Sends blocks and pieces, and limits how many blocks are in memory for that.
+pub struct Sender {
+    tree: Arc<Tree>,
+    queue: Arc<CommitQueue>,
+    /// One permit for each block that may be in memory.
+    slots: Semaphore,
+}
+
+impl Sender {
+    pub fn new(tree: &Arc<Tree>, queue: &Arc<CommitQueue>) -> Self {
+        Self {
+            tree: Arc::clone(tree),
+            queue: Arc::clone(queue),
+            slots: Semaphore::new(SENDING_MAX),
+        }
+    }
+
+    /// Begins to make a block of what `read` returns, and to send it to the nodes. `read` runs on a thread that may
+    /// wait for the disk. If it needs an older block that this node lacks, that block is fetched, and `read` runs
+    /// again.
+    pub fn start_block(
+        self: &Arc<Self>,
+        read: impl Fn(&Tree) -> Result<Content> + Send + Sync + 'static,
+    ) -> JoinHandle<Result<SentBlock>> {
+        let this = Arc::clone(self);
+        let read = Arc::new(read);
+        self.tree.databases.cluster().runtime().spawn(async move {
+            let mut fetched = Vec::new();
+            let _slot = this.slots.acquire().await;
+            loop {
+                let tree = Arc::clone(&this.tree);
+                let read = Arc::clone(&read);
+                match this.tree.block_pool.run(move || read(&tree)).await? {
+                    Ok(content) => return this.send_block(content).await,
+                    Err(error) => this.tree.fetch_missing(error, &mut fetched).await?,
+                }
+            }
+        })
+    }
+
+    /// Registers a block in the tree, and sends it to a quorum.
+    ///
+    /// The block's row in the tree comes first, because nodes delete block files that have none. The block is sent even
+    /// if an equal one has a row already, because its writer may have died before it sent anything.
+    async fn send_block(&self, content: Content) -> Result<SentBlock> {
+        let sha256 = content.sha256;
+        let bytes = content.bytes();
+        let tree = Arc::clone(&self.tree);
+        let register = move |tables: &Tables<'_>| {
+            let (block, is_new) = tables.blocks().register(sha256, bytes)?;
+            if !is_new {
+                // The last file that uses the block may be about to give it up. Keep it from being deleted early.
+                tree.holds.note_reused(block.id);
+            }
+            Ok(((block, is_new), tables.voters().get()?))
+        };
+        // The block itself is not in the transaction, so that adds 0 bytes of content to the tree.
+        let ((block, is_new), next_voters) =
+            self.queue.submit(ChangeKind::Content(0), register).await?;
+        let databases = Arc::clone(&self.tree.databases);
+        let others = databases.cluster().others();
+        // Before the Raft voters change, the leader stores the future ones in the tree, as `next_voters`. While a
+        // change is under way, the block needs a quorum of both sets. Whether one is, is decided only once: if the
+        // voters change again during the upload, `next_voters` are former voters, which may never answer.
+        let is_changing = !next_voters.nodes.is_empty()
+            && next_voters.nodes != databases.cluster().quorum_set().voters();
+        let quorum_source = Arc::clone(&databases);
+        let required_voters = move || {
+            let mut voters = quorum_source.cluster().write_quorum_set();
+            if is_changing {
+                voters.join(next_voters.nodes.clone());
+            }
+            voters
+        };
+        let retry_time = databases.cluster().settings().stall_timeout();
+        let is_hopeless = move || !databases.cluster().has_recent_quorum();
+        self.tree
+            .blocks
+            .replicate((block, content, is_new), others, required_voters, retry_time, is_hopeless)
+            .await?;
+        // Each new set of voters in the tree gets a new number. Publishing fails if that has changed by then.
+        Ok(SentBlock { id: block.id, voter_set_id: next_voters.number })
+    }
+
+    /// Postpones the expiry of those among these blocks that no file uses.
+    pub async fn renew_blocks(&self, blocks: BTreeSet<BlockId>) -> Result<()> {
+        for block in &blocks {
+            self.tree.holds.note_reused(*block);
+        }
+        let renew =
+            move |tables: &Tables<'_>| blocks.iter().try_for_each(|id| tables.blocks().renew(*id));
+        self.queue.submit(ChangeKind::Small, renew).await
+    }
+
+    /// Stores the [`LOCAL`] pieces in the tree, except for the last few. `read` returns each one by its offset, and is
+    /// called in order. `note_stored` gets the index and the id of each stored piece.
+    async fn store_pieces(
+        &self,
+        mut upload: Upload,
+        mut read: impl FnMut(u64) -> Result<Vec<u8>>,
+        note_stored: impl Fn(usize, PieceId),
+    ) -> Result<Upload> {
+        for index in 0..upload.pieces.len() {
+            if upload.pieces[index] != LOCAL {
+                continue;
+            }
+            // The pieces collect in `upload.unstored`. Each time they fill a transaction and another one follows, they
+            // are stored.
+            if upload.bytes() >= BATCH_BYTES {
+                let batch = std::mem::take(&mut upload.unstored);
+                let store = move |tables: &Tables<'_>| -> Result<Vec<_>> {
+                    batch
+                        .iter()
+                        .map(|(index, piece)| Ok((*index, tables.pieces().store(piece)?)))
+                        .collect()
+                };
+                for (index, id) in
+                    self.queue.submit(ChangeKind::Content(BATCH_BYTES), store).await?
+                {
+                    upload.pieces[index] = id;
+                    note_stored(index, id);
+                }
+            }
+            upload.unstored.insert(index, Piece::new(read(index as u64 * PIECE_BYTES)?));
+        }
+        Ok(upload)
+    }
+}
+
+/// Returns the upload of these pieces, with the ids of those that were sent in place of [`LOCAL`].
+fn upload_of(mut pieces: Vec<PieceId>, sent: &SentParts) -> Upload {
+    for (index, id) in &sent.pieces {
+        pieces[*index] = *id;
+    }
+    Upload { pieces, unstored: BTreeMap::new(), voter_set_id: sent.voter_set_id }
+}
