@@ -158,7 +158,7 @@ pub fn can_set_owner(Permissions { uid, gid, .. }: Permissions) -> bool {
 }
 
 /// Sets the owner, the group and the mode of a file, where they differ. It skips an owner and a group that this process
-/// cannot set.
+/// cannot set, and then also their set-user-ID or set-group-ID bit, as `cp -p` does.
 pub fn set_permissions(permissions: Permissions, path: &Path) -> io::Result<()> {
     let Permissions { mode, uid, gid } = permissions;
     let present = path.symlink_metadata()?;
@@ -166,10 +166,46 @@ pub fn set_permissions(permissions: Permissions, path: &Path) -> io::Result<()> 
     if changes_owner {
         lchown(path, Some(uid), Some(gid))?;
     }
+    let mode = if changes_owner {
+        mode
+    } else {
+        mode_for_owner(permissions, present.uid(), present.gid())
+    };
     // A change of the owner clears the set-user-ID bit (chown(2)), so the mode is then set in any case.
     let has_other_mode = (present.mode() ^ mode) & 0o7777 != 0;
     if !present.is_symlink() && (changes_owner || has_other_mode) {
         fs::set_permissions(path, fs::Permissions::from_mode(mode & 0o7777))?;
     }
     Ok(())
+}
+
+/// Returns the mode for a file that keeps this owner and group. A program must not run as somebody else than it did.
+fn mode_for_owner(wanted: Permissions, uid: u32, gid: u32) -> u32 {
+    let mut mode = wanted.mode;
+    // On a directory, these bits give no rights.
+    if mode & libc::S_IFMT == libc::S_IFDIR {
+        return mode;
+    }
+    if uid != wanted.uid {
+        mode &= !libc::S_ISUID;
+    }
+    if gid != wanted.gid {
+        mode &= !libc::S_ISGID;
+    }
+    mode
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_with_another_owner_does_not_run_as_that_owner() {
+        let bits = |kind, (uid, gid)| {
+            mode_for_owner(Permissions { mode: kind | 0o6755, uid: 1, gid: 1 }, uid, gid) & 0o7777
+        };
+        let owners = [(1, 1), (2, 1), (1, 2), (2, 2)];
+        assert_eq!(owners.map(|owner| bits(libc::S_IFREG, owner)), [0o6755, 0o2755, 0o4755, 0o755]);
+        assert_eq!(bits(libc::S_IFDIR, (2, 2)), 0o6755);
+    }
 }
