@@ -148,6 +148,13 @@ fn parse_civil_time(text: &str) -> Option<DateTime> {
     if time.len() == 1 || time.len() > 4 {
         return None;
     }
+    // `2026-11-28-05:00` is a date with an offset, and `12:30.5` has a fraction of a minute. Neither is supported.
+    let separators: Vec<char> = text.chars().filter(|c| !c.is_ascii_digit()).collect();
+    match separators[2..] {
+        [] | [' ' | 'T' | 't', _] => {}
+        [' ' | 'T' | 't', after_hour, after_minute, ..] if after_hour == after_minute => {}
+        _ => return None,
+    }
     // A missing hour, minute or second is 0. A fraction is padded or cut to three digits, which are milliseconds.
     let number = |index: usize| time.get(index).map_or(Some(0), |part| part.parse().ok());
     let ms: i32 = match time.get(3) {
@@ -218,6 +225,9 @@ mod tests {
             ["", "now", "2026-11", "2026-13-01", "2026-02-30", "2026-11-29T12:00+2", "12:00"]
         {
             assert_eq!(parse_utc(text), None, "{text}");
+        }
+        for ambiguous in ["2026-11-28-05:00", "2026-11-28 12:30.5"] {
+            assert_eq!(parse_utc(ambiguous), None, "{ambiguous}");
         }
     }
 }
