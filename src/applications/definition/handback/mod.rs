@@ -11,6 +11,7 @@
 mod compose;
 
 use std::fs::{self, DirBuilder};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -41,7 +42,7 @@ impl Handback {
     pub async fn plan(settings: Settings, destination: PathBuf) -> Result<Self, GuardError> {
         let is_empty = match fs::read_dir(&destination) {
             Ok(mut entries) => entries.next().is_none(),
-            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         let payload = Payload::resolve(&settings).await?;
         let mut usual_paths = payload.places.iter().filter_map(|place| place.original.as_ref());
@@ -84,14 +85,7 @@ impl Handback {
     ) -> Result<Option<String>, GuardError> {
         let destination = &self.destination;
         let cannot_write = failed("write to", destination);
-        // Mark the destination as incomplete, and remove what an interrupted attempt has left there.
-        DirBuilder::new().recursive(true).mode(0o700).create(destination).map_err(&cannot_write)?;
-        fs::write(destination.join(MARKER), "").map_err(&cannot_write)?;
-        for entry in fs::read_dir(destination).map_err(&cannot_write)?.flatten() {
-            if entry.file_name() != MARKER && fs::remove_file(entry.path()).is_err() {
-                remove_tree(&entry.path())?;
-            }
-        }
+        prepare_destination(destination).map_err(&cannot_write)?;
         let command = match (&definition.project, self.payload.plan.as_deref()) {
             (Some(project), Some((model, layout))) => {
                 Some(self.copy_project(project, model, layout, store, progress)?)
@@ -149,4 +143,40 @@ fn free_usual_path(usual_path: &Path) -> Result<(), GuardError> {
             .map_err(failed("rename", usual_path))?;
     }
     Ok(())
+}
+
+/// Marks the destination as incomplete, and removes what an interrupted attempt has left there. Fails if it has any other
+/// content, which may have come while the application was being stopped.
+fn prepare_destination(destination: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(destination)?;
+    let marker = destination.join(MARKER);
+    if !marker.exists() {
+        if fs::read_dir(destination)?.next().is_some() {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
+        return fs::write(marker, "");
+    }
+    for entry in fs::read_dir(destination)? {
+        let path = entry?.path();
+        if path != marker && fs::remove_file(&path).is_err() {
+            remove_tree(&path).map_err(io::Error::other)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_an_interrupted_copy_has_left_is_removed() {
+        let destination = tempfile::tempdir().unwrap();
+        let file = destination.path().join("file");
+        fs::write(&file, "").unwrap();
+        assert!(prepare_destination(destination.path()).is_err() && file.exists());
+        fs::write(destination.path().join(MARKER), "").unwrap();
+        prepare_destination(destination.path()).unwrap();
+        assert!(!file.exists());
+    }
 }
