@@ -6,7 +6,7 @@
 //!
 //! An [`Inode::Part`] is one file (*part*) of the database that has the number `slot`: the main file, `-journal`, `-wal`,
 //! `-shm`, or the generated `-pos`. An [`Inode::Special`] is one of the generated files `.primary` and `.lag`. An `inode`
-//! of `None` stands for a number that the mount never assigns. In the handlers, `database.files` is the write path's
+//! of `None` stands for a number that the mount never assigns. In the handlers, `database.storage` is the write path's
 //! interface to the files of one database.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::nodes::special;
 use super::process;
 use super::shared::SharedState;
-use crate::nodes::caching::{DIRECTORY_TTL, NO_CACHING};
+use crate::nodes::caching::{DIRECTORY_TTL, ZERO_TTL};
 use crate::nodes::inodes::Inode;
 use litefs_py_commit::file_api::{self, FileKind, Handle, Owner, WalRead, Writer};
 use litefs_py_fuse::{Attributes, Errno, FileAttr, FileHandle, INodeNo, LockOwner, Reply};
@@ -209,10 +209,10 @@ impl SharedState {
             Inode::Special(which) => self
                 .ownership
                 .special_attributes(which, &self.inodes)
-                .map(|attributes| (attributes, NO_CACHING)),
+                .map(|attributes| (attributes, ZERO_TTL)),
             Inode::Part { slot, part } => {
                 let database = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
-                Ok((self.ownership.part_attributes(&database, part, &self.inodes)?, NO_CACHING))
+                Ok((self.ownership.part_attributes(&database, part, &self.inodes)?, ZERO_TTL))
             }
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A request that concerns only the files of a database, as all requests within a SQLite transaction do, goes straight to
 //! [`SharedState::answer`]. Every other request involves the *tree*, the replicated store of directories and ordinary
-//! files, and may have to wait for the cluster. It becomes an async task that runs [`TreeContext::answer`].
+//! files, and may have to wait for the cluster. It becomes an async task that runs [`TreeContext::route_and_reply`].
 //!
 //! The worker polls that task itself until it has to wait, and a waiting task occupies no thread. Otherwise requests
 //! that wait for a lock could use up all threads, and the unlock that they wait for would never run.
@@ -15,7 +15,7 @@ use std::task::{Context, Wake, Waker};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use super::directories::{TreeContext, is_unsupported_xattr};
+use super::directories::{TreeContext, changes_name, is_unsupported_xattr};
 use super::shared::SharedState;
 use litefs_py_fuse::{self as fuse, Connection, Errno, INodeNo, Operation, Reply, Request};
 
@@ -25,18 +25,18 @@ const TASK_THREADS: usize = 2;
 /// The file system as the crate `fuse` sees it. It passes each request to its handler.
 pub(super) struct Dispatcher {
     shared: Arc<SharedState>,
-    tasks: Arc<Tasks>,
+    tasks: Arc<TaskRuntime>,
 }
 
 /// The runtime and the state of the tasks. Each task keeps this alive, so unmounting does not cancel any task.
-struct Tasks {
+struct TaskRuntime {
     context: TreeContext,
     handle: Handle,
     /// It is `None` only during the drop.
     runtime: Option<Runtime>,
 }
 
-impl Drop for Tasks {
+impl Drop for TaskRuntime {
     fn drop(&mut self) {
         // A normal drop would block, which is not allowed if the last owner is a task on the runtime's own threads.
         if let Some(runtime) = self.runtime.take() {
@@ -54,7 +54,8 @@ impl Dispatcher {
             .build()?;
         let context = TreeContext::new(Arc::clone(&shared), connection)?;
         runtime.spawn(Arc::clone(&context.directory_locks).watch());
-        let tasks = Tasks { context, handle: runtime.handle().clone(), runtime: Some(runtime) };
+        let tasks =
+            TaskRuntime { context, handle: runtime.handle().clone(), runtime: Some(runtime) };
         Ok(Self { shared, tasks: Arc::new(tasks) })
     }
 
@@ -64,20 +65,20 @@ impl Dispatcher {
         let message = request.message.to_vec();
         let task = Box::pin(async move {
             if let Some(request) = fuse::parse(&message) {
-                owner.context.answer(&request, reply).await;
+                owner.context.route_and_reply(&request, reply).await;
             }
         });
-        let on_wait = |task: Task| -> Task {
+        let wrap_if_pending = |task: Task| -> Task {
             // The kernel keeps a directory locked while a name in it is changed. Count such a request for as long as it
             // waits, so that the daemon sends the kernel no notification that would block on the same lock.
-            let (_, changed_name) = request.operation.describe();
-            let name_change = changed_name.map(|_| self.shared.inodes.name_changes.begin());
+            let name_change =
+                changes_name(&request.operation).then(|| self.shared.inodes.name_changes.begin());
             Box::pin(async move {
                 task.await;
                 drop(name_change);
             })
         };
-        ParkedTask::run(&self.tasks.handle, task, on_wait);
+        SpawnOnWake::run(&self.tasks.handle, task, wrap_if_pending);
     }
 }
 
@@ -92,13 +93,15 @@ impl fuse::Filesystem for Dispatcher {
             reply.error(Errno::EOPNOTSUPP);
         } else if let Some(node) = context.database_only_inode(request) {
             // `node` is the inode of the database's file, which may differ from the one in the request.
-            self.shared.answer(node, None, request, reply);
+            let path = None;
+            self.shared.answer(node, path, request, reply);
         } else {
             self.start_task(request, reply);
         }
     }
 
     fn forget(&self, inode: INodeNo, count: u64) {
+        // The inode of a file that has become a database counts as that database's.
         let database_inode = self.tasks.context.forget(inode);
         self.shared.forget(database_inode, count);
     }
@@ -107,7 +110,7 @@ impl fuse::Filesystem for Dispatcher {
 /// The handling of one request.
 pub(super) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// How far a [`ParkedTask`] has come.
+/// How far a [`SpawnOnWake`] has come.
 enum State {
     /// The calling thread is polling the task for the first time.
     Running,
@@ -120,21 +123,25 @@ enum State {
 /// The waker of a task that starts on the calling thread. It holds the task while that waits, and hands it to the
 /// runtime at the first wake-up. If the task were spawned at once, one of the runtime's threads would wake up for each
 /// waiting request, only to find that it still has to wait.
-pub(super) struct ParkedTask {
+pub(super) struct SpawnOnWake {
     state: Mutex<State>,
     runtime: Handle,
 }
 
-impl ParkedTask {
-    /// Polls `task` once. If it has to wait, `on_wait` wraps it, and it continues on `runtime` when it is woken.
-    pub(super) fn run(runtime: &Handle, mut task: Task, on_wait: impl FnOnce(Task) -> Task) {
+impl SpawnOnWake {
+    /// Polls `task` once. If it has to wait, `wrap_if_pending` wraps it, and it continues on `runtime` when it is woken.
+    pub(super) fn run(
+        runtime: &Handle,
+        mut task: Task,
+        wrap_if_pending: impl FnOnce(Task) -> Task,
+    ) {
         let parked = Arc::new(Self { state: Mutex::new(State::Running), runtime: runtime.clone() });
         let _for_timers = runtime.enter();
         let waker = Waker::from(Arc::clone(&parked));
         if task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
             return;
         }
-        let waiting = State::Waiting(on_wait(task));
+        let waiting = State::Waiting(wrap_if_pending(task));
         let previous = std::mem::replace(&mut *parked.state.lock(), waiting);
         // A wake-up during the first poll found no task to spawn, so repeat it now that the task is stored.
         if matches!(previous, State::Woken) {
@@ -143,7 +150,7 @@ impl ParkedTask {
     }
 }
 
-impl Wake for ParkedTask {
+impl Wake for SpawnOnWake {
     fn wake(self: Arc<Self>) {
         let previous = std::mem::replace(&mut *self.state.lock(), State::Woken);
         if let State::Waiting(task) = previous {
@@ -164,7 +171,7 @@ mod tests {
         let (wake, woken) = oneshot::channel();
         let (end, ended) = oneshot::channel();
         let task = async { end.send(woken.await).unwrap() };
-        ParkedTask::run(&runtime, Box::pin(task), |task| task);
+        SpawnOnWake::run(&runtime, Box::pin(task), |task| task);
         assert_eq!(runtime.metrics().num_alive_tasks(), 0);
         wake.send(7).unwrap();
         assert_eq!(ended.await, Ok(Ok(7)));
@@ -178,7 +185,7 @@ mod tests {
             let (received, _) = futures::join!(woken, async { wake.send(7) });
             end.send(received).unwrap();
         };
-        ParkedTask::run(&Handle::current(), Box::pin(task), |task| task);
+        SpawnOnWake::run(&Handle::current(), Box::pin(task), |task| task);
         assert_eq!(ended.await, Ok(Ok(7)));
     }
 }

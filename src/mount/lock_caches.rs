@@ -3,7 +3,7 @@
 //! A *lock cache* is a small file that the application and the daemon both map. The library marks there which of its
 //! SQLite locks are idle, instead of releasing them and taking them again. It gets the file in three steps:
 //!
-//! 1. It sends `F_GETLK` for [`ASK_BYTE`] of the wal-index. The range in the answer is a random key.
+//! 1. It sends `F_GETLK` for [`LOCK_CACHE_REQUEST_BYTE`] of the wal-index. The range in the answer is a random key.
 //! 2. For a moment, every directory has a file `.litefs-locks-KEY`, which no listing shows.
 //! 3. The library opens that file and maps it, through FUSE passthrough.
 //!
@@ -16,7 +16,7 @@ use std::fs::File;
 
 use parking_lot::Mutex;
 
-use crate::nodes::caching::NO_CACHING;
+use crate::nodes::caching::ZERO_TTL;
 use crate::nodes::inodes::{GENERATION, LOCK_CACHES};
 use litefs_py_fuse::{
     BackingId, Errno, FileAttr, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request,
@@ -24,7 +24,7 @@ use litefs_py_fuse::{
 
 /// The byte with which the library asks for a lock cache. The library of version 0.4 asks with the byte before, and must
 /// get no cache: it would skip the sync that waits for a commit which no quorum has yet.
-pub(super) const ASK_BYTE: u64 = (1 << 40) + 1;
+pub(super) const LOCK_CACHE_REQUEST_BYTE: u64 = (1 << 40) + 1;
 
 const PREFIX: &str = ".litefs-locks-";
 
@@ -51,6 +51,7 @@ fn key_in(name: &OsStr) -> Option<u64> {
 }
 
 /// Returns the key of the lock cache that a request is about, or `None` if it is about another file.
+// RENAME key_of -> lock_cache_key
 pub(super) fn key_of(request: &Request<'_>) -> Option<u64> {
     let key = match request.operation {
         Operation::Lookup { name } => key_in(name)?,
@@ -70,7 +71,12 @@ impl LockCacheOffers {
         reply: Reply,
     ) {
         let Some(backing) = cache.and_then(|file| reply.open_backing(&file).ok()) else {
-            return reply.locked(ASK_BYTE, ASK_BYTE, libc::F_UNLCK, 0);
+            return reply.locked(
+                LOCK_CACHE_REQUEST_BYTE,
+                LOCK_CACHE_REQUEST_BYTE,
+                libc::F_UNLCK,
+                0,
+            );
         };
         let key = rand::random_range(LOCK_CACHES);
         let mut offers = self.0.lock();
@@ -97,9 +103,9 @@ impl LockCacheOffers {
             }
             (_, None) => reply.error(Errno::ENOENT),
             (Operation::Lookup { .. }, Some(offer)) => {
-                reply.entry(&NO_CACHING, &offer.attributes, GENERATION);
+                reply.entry(&ZERO_TTL, &offer.attributes, GENERATION);
             }
-            (Operation::GetAttributes, Some(offer)) => reply.attr(&NO_CACHING, &offer.attributes),
+            (Operation::GetAttributes, Some(offer)) => reply.attr(&ZERO_TTL, &offer.attributes),
             (Operation::Open { .. }, Some(offer)) => {
                 reply.opened(&Opened {
                     handle: FileHandle(0),

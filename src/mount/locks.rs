@@ -7,7 +7,7 @@
 //! Locks also end with a close: FLUSH releases those of its owner, and RELEASE those of the open file description. The
 //! module `open` passes both on. flock(2) and the locks on ordinary files go to [`super::directories`].
 
-use super::lock_caches::ASK_BYTE;
+use super::lock_caches::LOCK_CACHE_REQUEST_BYTE;
 use super::shared::SharedState;
 use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
@@ -47,16 +47,16 @@ impl SharedState {
         fuse_request: &Request<'_>,
         reply: Reply,
     ) {
-        let (database, request) = match self.lockable(inode, lock) {
+        let (database, request) = match self.database_and_request(inode, lock) {
             Ok(converted) => converted,
             Err(error) => return reply.error(error),
         };
-        // This project's client library, which programs may load into SQLite, sends `F_GETLK` for `ASK_BYTE` as a
+        // This project's client library, which programs may load into SQLite, sends `F_GETLK` for `LOCK_CACHE_REQUEST_BYTE` as a
         // message. It asks for a *lock cache*: a small file that the library and the daemon both map, so that locks can
         // be kept between transactions without requests. Mapping it needs FUSE passthrough. `add` answers with the
         // file's key.
         if request.file == LockFile::Shm
-            && lock.start == ASK_BYTE
+            && lock.start == LOCK_CACHE_REQUEST_BYTE
             && self.passthrough()
             && let Ok(shm_attributes) =
                 self.ownership.part_attributes(&database, Part::Shm, &self.inodes)
@@ -76,7 +76,7 @@ impl SharedState {
     /// setting `write.lock_wait`, or `Settings::stall_timeout` for a blocking request. The lock with which SQLite
     /// leaves WAL mode also waits for the daemon's checkpoint.
     pub(super) fn set_lock(&self, inode: Option<Inode>, lock: &Lock, reply: Reply) {
-        match self.lockable(inode, lock) {
+        match self.database_and_request(inode, lock) {
             Ok((database, request)) => {
                 if request.is_to_read() && is_sqlite_lock(request.range) {
                     // A process that opens the file for reading is recorded as one that may be copying it, so that a
@@ -92,7 +92,7 @@ impl SharedState {
     }
 
     /// Returns the database that the inode belongs to, and the lock request in the write path's form.
-    fn lockable(
+    fn database_and_request(
         &self,
         inode: Option<Inode>,
         lock: &Lock,
@@ -124,6 +124,7 @@ pub(super) fn kind_and_range(lock: &Lock) -> Result<(LockKind, ByteRange), Errno
 }
 
 /// Converts the `l_type` of a `struct flock`.
+// RENAME kind_of -> lock_kind_from_type
 pub(super) fn kind_of(kind: i32) -> Result<LockKind, Errno> {
     match kind {
         libc::F_RDLCK => Ok(LockKind::Shared),
@@ -134,6 +135,7 @@ pub(super) fn kind_of(kind: i32) -> Result<LockKind, Errno> {
 }
 
 /// Returns the `l_type` of a `struct flock` for this kind of lock.
+// RENAME type_of -> lock_type_from_kind
 pub(super) fn type_of(kind: LockKind) -> i32 {
     match kind {
         LockKind::Shared => libc::F_RDLCK,

@@ -24,7 +24,7 @@ use std::time::Duration;
 use super::locks::reply_with;
 use super::process;
 use super::shared::SharedState;
-use crate::nodes::caching::NO_CACHING;
+use crate::nodes::caching::ZERO_TTL;
 use crate::nodes::inodes::{GENERATION, Inode};
 use crate::nodes::names::{self, BadName, Name, Part};
 use crate::nodes::table::KnownDatabase;
@@ -33,6 +33,7 @@ use litefs_py_base::{DatabaseName, NameError};
 use litefs_py_fuse::{Errno, FileAttr, Reply, Request};
 
 /// Returns the errno for an invalid name.
+// RENAME refusal -> errno_for_bad_name
 pub(super) fn refusal(why: &BadName) -> Errno {
     match why {
         BadName::Name(NameError::TooLong(_)) => Errno::ENAMETOOLONG,
@@ -65,7 +66,7 @@ impl SharedState {
             Err(_) => Err(Errno::ENOENT),
         };
         match attributes {
-            Ok(attributes) => reply.entry(&NO_CACHING, &attributes, GENERATION),
+            Ok(attributes) => reply.entry(&ZERO_TTL, &attributes, GENERATION),
             Err(error) => reply.error(error),
         }
     }
@@ -91,7 +92,7 @@ impl SharedState {
         let mut attributes = self.ownership.part_attributes(&database, part, &self.inodes)?;
         if part == Part::Wal {
             // The WAL has two inode numbers. The caller gets one that the kernel has not locked for a write in progress.
-            attributes.node = database.wal_number().ok_or(Errno::EOVERFLOW)?;
+            attributes.node = database.idle_wal_inode().ok_or(Errno::EOVERFLOW)?;
             attributes.ino = attributes.node;
         }
         Ok((attributes, database))

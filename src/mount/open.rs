@@ -1,7 +1,7 @@
 //! Answers OPEN, CREATE, FLUSH and RELEASE for the files of a database, and for the generated text files.
 //!
 //! [`SharedState::answer`] calls these handlers. They assign file handles and report them to the *write path* (crate
-//! `commit`), which stores and replicates the databases, and whose interface to one of them is `database.files`. A
+//! `commit`), which stores and replicates the databases, and whose interface to one of them is `database.storage`. A
 //! [`Part`] is one of a database's files: the main file, `-journal`, `-wal`, `-shm`, or the generated `-pos`. A `slot`
 //! is the number of a database, and a later database of the same name gets another one. An [`Inode::Special`] is one of
 //! the generated files `.primary` and `.lag`.
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use super::nodes::special;
 use super::shared::SharedState;
 use super::{lookup, process};
-use crate::nodes::caching::{GENERATED_FILE, NO_CACHING, OWN_SHM, open_flags};
+use crate::nodes::caching::{OWN_SHM, UNCACHED_NO_FLUSH, ZERO_TTL, open_flags};
 use crate::nodes::inodes::{GENERATION, Inode};
 use crate::nodes::names::{self, Name, Part};
 use crate::nodes::shm;
@@ -109,7 +109,7 @@ impl SharedState {
     }
 
     fn open_generated(&self, write: bool) -> Result<(FileHandle, FopenFlags), Errno> {
-        if write { Err(Errno::EACCES) } else { Ok((self.next_handle(), GENERATED_FILE)) }
+        if write { Err(Errno::EACCES) } else { Ok((self.next_handle(), UNCACHED_NO_FLUSH)) }
     }
 
     /// Returns the database in this slot, or ESTALE if it was deleted or replaced. After ESTALE the kernel resolves the
@@ -216,7 +216,7 @@ impl SharedState {
             Ok(attributes) => attributes,
             Err(error) => return reply.error(error),
         };
-        let ttl = NO_CACHING;
+        let ttl = ZERO_TTL;
         // A `-shm` gets this far only with passthrough. Like a lookup, a successful answer gives the kernel a reference
         // to the inode, which has to be counted.
         if part == Part::Shm {

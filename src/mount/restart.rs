@@ -4,9 +4,9 @@
 //! does that and passes them to the next daemon. The steps are:
 //!
 //! 1. The running daemon writes a [`MountRecord`] into the data directory ([`Mount::write_restart_record`]).
-//! 2. It stops serving with [`Mount::leave`], or it crashes. The calls of programs then wait in the kernel.
+//! 2. It stops serving with [`Mount::stop_serving`], or it crashes. The calls of programs then wait in the kernel.
 //! 3. The next daemon checks the descriptors against the record ([`InheritedMount::find`]).
-//! 4. It attaches its databases ([`InheritedMount::connect`]), and later starts answering ([`PausedMount::serve`]).
+//! 4. It attaches its databases ([`InheritedMount::attach_databases`]), and later starts answering ([`PausedMount::serve`]).
 //!
 //! Programs wait for at most [`WAIT_MAX`], over all attempts to start a daemon. After that the mount is not resumed.
 //!
@@ -73,6 +73,7 @@ impl InheritedMount {
 
     /// Attaches the databases, so that their changes invalidate the kernel's cache. Requests still wait until
     /// [`PausedMount::serve`].
+    // RENAME connect -> attach_databases
     pub fn connect(self, config: MountConfig, databases: Arc<dyn Databases>) -> PausedMount {
         let shared = SharedState::new(&config, databases);
         // Only a mount with passthrough is ever left to the next daemon.
@@ -137,6 +138,7 @@ impl Mount {
     }
 
     /// Stops serving without unmounting, so that the next daemon can resume the mount. It blocks.
+    // RENAME leave -> stop_serving
     pub fn leave(mut self) {
         let Some(session) = self.session.take() else { return };
         self.connection.leave();

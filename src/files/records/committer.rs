@@ -1,17 +1,16 @@
-//! Lets calls wait until a quorum has this node's records, and gives those records to the code that sends them.
+//! Lets calls wait until a quorum has this node's records.
 //!
-//! An *application* is a service that the cluster runs on one node at a time, for a period called an *epoch*. No other
-//! node can write its directory then. So its node describes each change of the files there as a small *record*, and
-//! shows it to local programs at once. A record then ends in one of two ways:
+//! A *record* describes one change of the files in the directory of an application that runs on this node. It is either
+//! *committed* to the Raft log, or *lost*, because the application's time on this node (its *epoch*) has ended first.
 //!
-//! - It is *committed*: it reaches the Raft log, in a *batch* of records or within a transaction of the *tree*, the
-//!   replicated SQLite database of all ordinary files. Storing records in the tree is called *folding* them.
-//! - It is *lost*, because its epoch has ended first. The next fold stores its content in `lost+found`.
+//! Each application has a *send queue* in the crate `commit`, which decides when to send its records, and retries.
+//! [`Committer`] works with those queues in both directions:
 //!
-//! The sending is not done here. Each application has a *send queue* in the crate `commit`, reached through
-//! `cluster.pending()`. That queue keeps the records in order with the application's *pending commits*, the
-//! transactions of its databases that have returned before a quorum had them. It decides when to send, and retries.
-//! [`Committer`] asks it to send and waits for the result, and the queue calls back through [`RecordStore`].
+//! - For the file system, the `send_*` methods ask a queue to send, and the `wait_*` methods also await the outcome.
+//! - For the queues, it implements [`RecordStore`], from which they fetch the records.
+//!
+//! A queue commits records either as a *batch*, which is a log entry, or by a *fold*, which is a transaction that stores
+//! their effect in the *tree*, the replicated SQLite database of all ordinary files.
 
 use std::io;
 use std::sync::Arc;
@@ -20,8 +19,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-use super::own::Uncommitted;
 use super::record::SoleWriter;
+use super::run::Uncommitted;
 use crate::error::{FileError, Result};
 use crate::queue::CommitQueue;
 use crate::tree::{Tree, VERDICT_TIMEOUT};
@@ -31,10 +30,9 @@ use litefs_py_logic::pending::UncommittedRecords;
 /// The link between the records of this node and the send queues of their applications.
 pub struct Committer {
     tree: Arc<Tree>,
-    /// The queue for transactions of the tree, which is used here only to fold.
-    queue: Arc<CommitQueue>,
-    /// The generation (a counter of new records) at the last [`RecordStore::sync_to_disk`]. Unchanged records are not
-    /// synced again, so that a long outage does not wear the disk.
+    /// Commits transactions of the tree. It is used here only to fold.
+    tree_queue: Arc<CommitQueue>,
+    /// The value of a counter of new records at the last [`RecordStore::sync_to_disk`].
     synced_generation: Mutex<Option<u64>>,
 }
 
@@ -45,58 +43,25 @@ fn lost_error() -> FileError {
 
 impl Committer {
     /// Also registers the committer with the send queues, which keep a weak reference.
-    pub fn new(tree: &Arc<Tree>, queue: &Arc<CommitQueue>) -> Arc<Self> {
+    pub fn new(tree: &Arc<Tree>, tree_queue: &Arc<CommitQueue>) -> Arc<Self> {
         let committer = Arc::new(Self {
             tree: Arc::clone(tree),
-            queue: Arc::clone(queue),
+            tree_queue: Arc::clone(tree_queue),
             synced_generation: Mutex::default(),
         });
         tree.databases.cluster().set_record_store(Arc::downgrade(&committer) as _);
         committer
     }
 
-    /// Asks the send queues to send all uncommitted records. At the start, those are the ones of the previous daemon.
-    pub fn send_all_soon(&self) {
-        for records in self.uncommitted() {
-            self.commit_soon(&records.writer);
-        }
-    }
-
-    /// Disposes of *stranded* records. Call it periodically.
-    ///
-    /// A record is stranded if it followed a pending commit that a reboot has destroyed. It must not take effect
-    /// without that commit, so it is held back until its epoch has ended. It is then passed to the send queue like any
-    /// other record, and ends as lost.
-    pub fn send_stranded(&self) {
-        let pending = self.tree.databases.cluster().pending();
-        let has_released_any =
-            self.tree.own_records.release_stranded(|epoch| pending.has_ended(epoch));
-        if has_released_any {
-            self.send_all_soon();
-        }
-    }
-
-    /// Syncs the records to this node's disk, so that they survive a power loss while they cannot be committed.
-    pub fn sync_journal(&self) -> io::Result<()> {
-        self.tree.own_records.sync().inspect_err(|error| {
-            tracing::warn!(%error, "changes of files that only this node has cannot be synced to its disk");
-        })
-    }
-
-    /// Makes sure that the records of this writer (a directory in one epoch) are sent in time, although no call waits
-    /// for them.
-    pub fn commit_soon(&self, writer: &SoleWriter) {
-        self.tree.databases.cluster().pending().send_records_soon(writer.epoch);
-    }
-
-    /// Returns this node's records that the Raft log does not have, grouped by directory and epoch.
+    /// Returns this node's records that the Raft log does not have, as one run for each directory and epoch.
+    // RENAME uncommitted -> uncommitted_runs
     pub fn uncommitted(&self) -> Vec<Uncommitted> {
         let cluster = self.tree.databases.cluster();
         self.tree.own_records.records_after(|directory| cluster.logged_number(directory))
     }
 
-    pub fn uncommitted_of(&self, writer: &SoleWriter) -> Option<Uncommitted> {
-        self.uncommitted().into_iter().find(|uncommitted| uncommitted.writer == *writer)
+    pub fn uncommitted_run_of(&self, writer: &SoleWriter) -> Option<Uncommitted> {
+        self.uncommitted().into_iter().find(|run| run.writer == *writer)
     }
 
     /// Returns the age of the oldest uncommitted record whose call may have returned, or `None` if there is none.
@@ -104,79 +69,111 @@ impl Committer {
         self.uncommitted().iter().filter_map(Uncommitted::age).max()
     }
 
+    /// Asks the send queue to send the records of this writer (a directory in one epoch) in time.
+    pub fn send_soon(&self, writer: &SoleWriter) {
+        let send_queues = self.tree.databases.cluster().pending();
+        send_queues.send_records_soon(writer.epoch);
+    }
+
+    /// Asks the send queues to send all uncommitted records. At the start, those are the ones of the previous daemon.
+    pub fn send_all_soon(&self) {
+        for run in self.uncommitted() {
+            self.send_soon(&run.writer);
+        }
+    }
+
+    /// Hands the *stranded* records of ended epochs to the send queues, where they end as lost. Call it periodically.
+    ///
+    /// A record is stranded if a reboot has destroyed a database transaction that came before it. It must not take effect
+    /// without that transaction, so it is held back for as long as the log would accept it.
+    // RENAME send_stranded -> release_stranded
+    pub fn send_stranded(&self) {
+        let send_queues = self.tree.databases.cluster().pending();
+        let has_released_any =
+            self.tree.own_records.release_stranded(|epoch| send_queues.has_ended(epoch));
+        if has_released_any {
+            self.send_all_soon();
+        }
+    }
+
     /// Waits until a quorum has the records of this writer up to this number. It fails with EIO if they are lost. After
     /// any other error, they may still be committed.
-    pub async fn commit_up_to(&self, writer: &SoleWriter, number: i64) -> Result<()> {
-        if let Some(uncommitted) = self.uncommitted_of(writer)
-            && uncommitted.records.first().is_some_and(|first| first.number <= number)
+    pub async fn wait_up_to(&self, writer: &SoleWriter, number: i64) -> Result<()> {
+        if let Some(run) = self.uncommitted_run_of(writer)
+            && run.records.first().is_some_and(|first| first.number <= number)
         {
-            self.send_and_wait(&[UncommittedRecords {
-                last_number: number,
-                ..uncommitted.summary()
-            }])
-            .await?;
+            self.wait_for(&[UncommittedRecords { last_number: number, ..run.summary() }]).await?;
         }
-        if self.tree.own_records.has_lost(writer, number) { Err(lost_error()) } else { Ok(()) }
+        if self.tree.own_records.may_be_lost(writer, number) { Err(lost_error()) } else { Ok(()) }
     }
 
-    /// Sends these records now, and returns when each is committed or lost.
-    async fn send_and_wait(&self, records: &[UncommittedRecords]) -> Result<()> {
-        let are_decided = self.tree.databases.cluster().commit_records(records).await?;
-        if are_decided {
-            return Ok(());
-        }
-        // The send queue has tried to fold them, and reports only that this has failed. Folding here either succeeds,
-        // or gives the caller the cause, such as a full disk.
-        self.queue.fold().await
-    }
-
-    /// Returns when all records so far are committed or lost.
+    /// Waits until all records so far are committed or lost.
+    // RENAME commit_all -> wait_for_all
     pub async fn commit_all(&self) -> Result<()> {
         let all: Vec<_> = self.uncommitted().iter().map(Uncommitted::summary).collect();
-        self.send_and_wait(&all).await
+        self.wait_for(&all).await
     }
 
-    /// Prepares an `fsync` of this path: waits until a quorum has the earlier records and pending commits of the
-    /// application that owns it. Otherwise the synced data could survive a crash that an earlier change does not.
+    /// Waits until a quorum has all earlier changes of the application that owns this path: its records and the
+    /// transactions of its databases. Otherwise synced data could survive a crash that an earlier change does not.
     ///
-    /// It fails if some of those were lost, and this node may no longer write at the path.
+    /// It fails if some of those were lost, and the application does not run on this node.
+    // RENAME commit_before -> wait_before_fsync
     pub async fn commit_before(&self, path: &[u8]) -> Result<()> {
         let cluster = self.tree.databases.cluster();
-        self.send_and_wait(&cluster.pending().records_before(path)).await?;
+        let send_queues = cluster.pending();
+        self.wait_for(&send_queues.records_before(path)).await?;
         let are_commits_accepted = cluster.commit_pending(path, VERDICT_TIMEOUT).await?;
         let has_loss = !are_commits_accepted || self.tree.own_records.has_loss_at(path);
-        // The daemon remembers a loss until it ends. But if the application runs here again, its new processes must
-        // still be able to sync.
+        // A loss is remembered for the life of the daemon. But if this node has the right to run the application again
+        // (its grant), the new processes must be able to sync.
         if has_loss && self.tree.check_grant(path).is_err() {
             return Err(lost_error());
         }
         Ok(())
     }
+
+    /// Sends these records now, and waits until each is committed or lost.
+    async fn wait_for(&self, records: &[UncommittedRecords]) -> Result<()> {
+        let has_fold_failed = !self.tree.databases.cluster().commit_records(records).await?;
+        if has_fold_failed {
+            // The send queue does not report why. A second fold either succeeds, or gives the caller the cause, such as
+            // a full disk.
+            return self.tree_queue.fold().await;
+        }
+        Ok(())
+    }
+
+    /// Syncs the records to this node's disk, so that they survive a power loss while they cannot be committed.
+    // RENAME sync_journal -> sync_records
+    pub fn sync_journal(&self) -> io::Result<()> {
+        self.tree.own_records.sync().inspect_err(|error| {
+            tracing::warn!(%error, "changes of files that only this node has cannot be synced to its disk");
+        })
+    }
 }
 
 impl RecordStore for Committer {
     fn uncommitted(&self) -> Vec<(String, UncommittedRecords)> {
-        let all = Committer::uncommitted(self);
-        all.iter().map(|records| (records.writer.directory.clone(), records.summary())).collect()
+        let runs = Committer::uncommitted(self);
+        runs.iter().map(|run| (run.writer.directory.clone(), run.summary())).collect()
     }
 
     /// Makes a batch of the epoch's uncommitted records. It also begins to *announce* the batch: it tells the other
-    /// nodes which names and entries will change, so that their readers wait for the batch.
+    /// nodes which files will change, so that their readers wait for the batch.
     fn announce_batch(&self, epoch: u64) -> Option<AnnouncedBatch> {
-        let records = Committer::uncommitted(self)
-            .into_iter()
-            .find(|records| records.writer.epoch == epoch)?;
-        let batch = records.batch();
-        let announced =
-            self.tree.databases.announced_changes().announce_batch(&batch, records.keys());
+        let run = Committer::uncommitted(self).into_iter().find(|run| run.writer.epoch == epoch)?;
+        let batch = run.batch();
+        let announced = self.tree.databases.announced_changes().announce_batch(&batch, run.keys());
         Some(AnnouncedBatch { batch, announced: Box::pin(announced) })
     }
 
     fn fold(self: Arc<Self>) -> BoxFuture<'static, bool> {
-        Box::pin(async move { self.queue.fold().await.is_ok() })
+        Box::pin(async move { self.tree_queue.fold().await.is_ok() })
     }
 
-    /// The send queue calls this while no quorum answers.
+    /// The send queue calls this repeatedly while no quorum answers. It syncs only if there are new records, so that a
+    /// long outage does not wear the disk.
     fn sync_to_disk(&self) {
         let mut synced = self.synced_generation.lock();
         let generation = Some(self.tree.own_records.generation());

@@ -1,4 +1,4 @@
-//! The end of a record's life: it is folded into the tree, or it is lost.
+//! The periodic job that folds records into the tree.
 //!
 //! A *record* describes one change of the files in the directory of an application, a service that the cluster runs on
 //! one node at a time. That node logs records because they are cheaper than transactions of the *tree*, the replicated
@@ -12,28 +12,18 @@
 //!
 //! [`FoldTimer`] brings about steps 2 and 3.
 //!
-//! A record belongs to one *epoch*, the period in which its node has the right to run the application. If that ends
-//! before step 1, the record is *lost*, and [`set_aside_lost`] saves its content.
-//!
 //! # Rules
 //!
-//! - **Records end with their epoch.** The log accepts a batch only in its epoch. The records that are uncommitted when
-//!   that ends never take effect. Their content goes to `lost+found`, and a later sync there fails. Without it, the
-//!   application moves away and back, and an old rename replaces newer work.
-//! - **A batch stays until it is folded.** The cluster's state has each batch until the stored tree has its records,
-//!   and a node keeps it until it shows that tree. The backup, an export and a snapshot take the tree after a fold.
-//!   Without it, the log is purged, and a restored row names a missing file.
+//! - **A batch stays until it is folded.** The cluster's state keeps each batch until the stored tree has its records,
+//!   and a node keeps it until its readers see that tree. The backup, an export and a snapshot take the tree after a
+//!   fold. Otherwise, once the log is purged, a restored database could refer to a file that the restored tree lacks.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures::executor::block_on;
 
-use super::own::Uncommitted;
-use super::record::{Durability, Record};
 use crate::error::Result;
 use crate::queue::CommitQueue;
-use crate::tables::{Action, FileId, NewContent, Permissions, PieceId, Tables};
 use crate::tree::{Tree, VERDICT_TIMEOUT};
 
 pub const FOLD_PERIOD: Duration = Duration::from_millis(500);
@@ -84,67 +74,5 @@ impl FoldTimer {
         };
         let proposals = tree.databases.own_proposals();
         Ok(block_on(proposals.commit_folded(last_folded_index, VERDICT_TIMEOUT))?)
-    }
-}
-
-/// Stores in `lost+found` the last version of each file that the `lost` records have written. Returns the ids of the
-/// entries that they would have made. `owner` owns the directories in `lost+found`.
-///
-/// This concerns only records with [`Durability::Behind`], whose `close` has returned without waiting for a quorum. For
-/// any other record, the open file still has the content, and saves it by itself.
-pub fn set_aside_lost(
-    tables: &Tables<'_>,
-    lost: &Uncommitted,
-    owner: Permissions,
-) -> Result<BTreeSet<FileId>> {
-    let mut made = BTreeSet::new();
-    // The last change of each file so far, and the ids of all its pieces (64 KiB each) after that change.
-    let mut versions = BTreeMap::<FileId, (NewContent, Vec<PieceId>)>::new();
-    for record in &lost.records {
-        let actions =
-            Record::decode_all(&record.bytes)?.into_iter().flat_map(|decoded| decoded.actions);
-        for action in actions {
-            match action {
-                Action::Make { id, .. } => {
-                    made.insert(id);
-                }
-                // The program has removed the file's last name, so its content need not be saved.
-                Action::Remove { last_of: Some(id), .. } => {
-                    versions.remove(&id);
-                }
-                // A record has only the changed pieces, so each is applied on top of the file's previous version.
-                Action::Content(content) if record.promise == Durability::Behind => {
-                    let id = content.entry.id;
-                    let previous = match versions.remove(&id) {
-                        Some((_, pieces)) => pieces,
-                        None => previous_pieces(tables, &content)?,
-                    };
-                    let pieces = tables.actions().store_content(&content, previous)?;
-                    versions.insert(id, (content, pieces));
-                }
-                _ => {}
-            }
-        }
-    }
-    for (content, pieces) in versions.values().filter(|(content, _)| content.entry.size > 0) {
-        let kept = tables.contents().set_aside(&content.entry, pieces, &content.path, owner)?;
-        tracing::warn!(
-            kept,
-            "an application has moved before a file was replicated; the file is set aside"
-        );
-    }
-    // With the mark at the last of them, the records count as done. They are never replayed, and their node drops them.
-    tables.marks().raise(tables.node(), &lost.writer.directory, lost.last_number())?;
-    Ok(made)
-}
-
-/// Returns the pieces of the version that `content` has changed. If the file has another version by now, there are
-/// none, and the copy has zeros in place of the bytes that did not change.
-fn previous_pieces(tables: &Tables<'_>, content: &NewContent) -> Result<Vec<PieceId>> {
-    match tables.entries().get(content.entry.id)? {
-        Some(entry) if entry.version == content.previous_version => {
-            tables.entries().pieces(entry.id)
-        }
-        _ => Ok(Vec::new()),
     }
 }

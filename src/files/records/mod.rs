@@ -19,16 +19,22 @@
 
 mod committer;
 mod folding;
+mod journal;
+mod lost;
 mod overlay;
 mod own;
 mod record;
 mod recorder;
+mod reservations;
+mod run;
 #[cfg(test)]
 mod tests;
 
 pub use committer::Committer;
-pub use folding::{FOLD_PERIOD, FoldTimer, set_aside_lost};
+pub use folding::{FOLD_PERIOD, FoldTimer};
+pub use lost::set_aside_lost;
 pub use overlay::{FoldInput, Overlay};
-pub use own::{OwnRecords, Uncommitted};
+pub use own::OwnRecords;
 pub use record::{Durability, OwnRecord, Record, SoleWriter};
 pub use recorder::{ChangeScope, Recorder};
+pub use run::Uncommitted;

@@ -1,25 +1,23 @@
-//! The *overlay*: the pages in memory by which the tree that this node shows differs from the stored one.
+//! The *overlay*: pages in memory that let plain SQL see the changes of files that the stored tree does not have yet.
 //!
-//! The *tree* is the replicated SQLite database of all ordinary files. An *application* is a service that the cluster
-//! runs on one node at a time, and that node has its *grant*. It logs each change in the application's directory as a
-//! *record*, a small description with a rising number. Records reach the Raft log in *batches*, and only a later
-//! transaction stores them in the tree, which is called *folding*.
+//! The *tree* is the replicated SQLite database of all ordinary files. The node that has the right to run an application
+//! (its *grant*) does not write the tree for each change in the application's directory. It makes a numbered *record* of
+//! the change instead, which goes through three stages:
 //!
-//! Until then, all code should see the records with plain SQL. So this module replays them on a connection whose
-//! written pages stay in memory, and lays those pages over each later connection. [`crate::tree`] uses it in three
-//! ways:
+//! | The record is | How the overlay gets it |
+//! |---|---|
+//! | Only on the node that made it | [`Overlay::add`] takes over the pages that the change has just written |
+//! | In the Raft log, in a *batch* | [`Overlay::update_and_attach`] replays it before each read or transaction |
+//! | *Folded*: a transaction has committed the overlay's pages | It is in the stored tree, and the overlay starts anew |
 //!
-//! - Each read or transaction begins with [`Overlay::update_and_attach`], which replays the records that are new.
-//! - When this node makes a record, its change has just run on a connection. [`Overlay::add`] takes over those pages.
-//! - A transaction that is to be committed includes the overlay's pages, and so folds them ([`Overlay::fold_input`]).
-//!
-//! A *mark* is the number of the last applied record of one node in one directory. It keeps a record from being
-//! replayed twice.
+//! So a record can arrive more than once. A *mark*, the number of the last applied record of one node in one directory,
+//! keeps it from being applied twice.
 
 use std::sync::Arc;
 
-use super::own::{OwnRecords, Uncommitted};
+use super::own::OwnRecords;
 use super::record::Record;
+use super::run::Uncommitted;
 use crate::error::Result;
 use crate::tables::Tables;
 use litefs_py_base::{NodeId, Position};
@@ -28,21 +26,25 @@ use litefs_py_logic::cluster::applications::Applications;
 use litefs_py_logic::cluster::{LoggedBatch, Marks};
 use litefs_py_store::{OwnConnection, OwnPages};
 
-/// A function that calls its second argument within one SQLite transaction on the connection.
+/// Calls its second argument within one SQLite transaction on the connection. [`crate::tree`] supplies it, because only
+/// that module can set up the [`Tables`].
 pub type RunTransaction<'a> =
     &'a dyn Fn(&OwnConnection, &mut dyn FnMut(&Tables<'_>) -> Result<()>) -> Result<()>;
 
-/// The replayed records, as changed pages of the tree.
-///
-/// It is valid for one position of the stored tree and one set of grants, and is rebuilt when either changes. Meanwhile
-/// it only grows: by the batches that arrive, and by this node's new records.
+/// What an overlay was built on. It has to be rebuilt when either part changes.
+struct Basis {
+    tree_position: Position,
+    /// The applications with their grants.
+    applications: Arc<Applications>,
+}
+
+/// The replayed records, as changed pages of the tree. While its basis stays the same, it only grows.
 #[derive(Default)]
 pub struct Overlay {
-    /// The position of the stored tree, and the applications with their grants, for which it is valid. `None` forces a
-    /// rebuild.
-    basis: Option<(Position, Arc<Applications>)>,
+    /// `None` forces a rebuild.
+    basis: Option<Basis>,
     pages: OwnPages,
-    /// Up to which records the stored tree and `pages` together are up to date.
+    /// Which records the stored tree and `pages` together have.
     marks: Marks,
     /// Whether `marks` includes those of the stored tree yet. They are read only when there is a record to replay.
     has_stored_marks: bool,
@@ -73,8 +75,8 @@ impl Overlay {
     /// Returns false if the connection has to begin again. Its tree is then from before a fold whose batches this node
     /// has dropped already.
     ///
-    /// The caller must read `applications` before the connection begins. That guarantees that this node has received
-    /// all batches of each grant that has ended according to `applications`.
+    /// The caller must read `applications` before the connection begins. The batches of a grant precede its end in the
+    /// log, so this node then has all batches of each ended grant, and mistakes no committed record for a lost one.
     pub fn update_and_attach(
         &mut self,
         connection: &mut OwnConnection,
@@ -82,51 +84,74 @@ impl Overlay {
         (cluster, own_records): (ClusterView<'_>, &OwnRecords),
         run_transaction: RunTransaction<'_>,
     ) -> Result<bool> {
-        // Start from nothing if the stored tree or the grants have changed.
-        let position = connection.position();
-        let is_valid = self.basis.as_ref().is_some_and(|(basis_position, basis_applications)| {
-            *basis_position == position && Arc::ptr_eq(basis_applications, applications)
-        });
-        if !is_valid {
-            *self = Self { generation: self.generation + 1, ..Self::default() };
-        }
-        let Some(new_batches) = cluster.batches_on(position.txid, self.last_batch_index) else {
+        let tree_position = connection.position();
+        let was_reset = self.reset_if_outdated(tree_position, applications);
+        let Some(new_batches) = cluster.batches_on(tree_position.txid, self.last_batch_index)
+        else {
             return Ok(false);
         };
         connection.set_overlay(&self.pages);
-        // There is nothing to replay without a tree, or if the overlay is up to date.
-        if position == Position::EMPTY || (is_valid && new_batches.is_empty()) {
-            self.basis.get_or_insert_with(|| (position, Arc::clone(applications)));
-            return Ok(true);
-        }
-        // If the replay fails halfway, the marks are ahead of the pages, so the overlay is invalid until it succeeds.
-        self.basis = None;
-        // The transaction runs even without records, because it upgrades a tree of an old format in memory. Those pages
-        // then become a part of the overlay, and the next reader need not do that again.
-        run_transaction(connection, &mut |tables| {
-            if new_batches.is_empty() && own_records.is_empty() {
-                return Ok(());
+
+        let has_tree = tree_position != Position::EMPTY;
+        if has_tree && (was_reset || !new_batches.is_empty()) {
+            // If the replay fails halfway, the marks are ahead of the pages, and the next call has to rebuild.
+            self.basis = None;
+            // The transaction runs even without records, because it upgrades a tree of an old format in memory. Those
+            // pages then become a part of the overlay, and the next reader need not do that again.
+            run_transaction(connection, &mut |tables| {
+                self.replay_new(tables, &new_batches, applications, cluster, own_records)
+            })?;
+            let has_new_pages = connection.move_writes_into(&mut self.pages);
+            if has_new_pages {
+                self.generation += 1;
             }
-            if !self.has_stored_marks {
-                let stored = tables.marks().all()?;
-                // This node need not keep those of its records that the stored tree has.
-                own_records.drop_folded(cluster.own_id(), &stored);
-                self.marks.raise_to(&stored);
-                self.has_stored_marks = true;
-            }
-            new_batches.iter().try_for_each(|batch| self.replay_batch(tables, batch))?;
-            self.replay_own_records(tables, applications, cluster, own_records)
-        })?;
-        let has_new_pages = connection.move_writes_into(&mut self.pages);
-        if has_new_pages {
-            self.generation += 1;
         }
-        self.basis = Some((position, Arc::clone(applications)));
+        if self.basis.is_none() {
+            self.basis = Some(Basis { tree_position, applications: Arc::clone(applications) });
+        }
         Ok(true)
     }
 
-    /// Replays this node's records that no batch has brought. A record that the log lacks is replayed only while its
-    /// grant lasts, because it can never be committed afterwards.
+    /// Empties the overlay if the stored tree or the grants have changed, and returns whether it did.
+    fn reset_if_outdated(
+        &mut self,
+        tree_position: Position,
+        applications: &Arc<Applications>,
+    ) -> bool {
+        let is_outdated = self.basis.as_ref().is_none_or(|basis| {
+            basis.tree_position != tree_position || !Arc::ptr_eq(&basis.applications, applications)
+        });
+        if is_outdated {
+            *self = Self { generation: self.generation + 1, ..Self::default() };
+        }
+        is_outdated
+    }
+
+    /// Replays `new_batches`, and then those of this node's records that the overlay still lacks.
+    fn replay_new(
+        &mut self,
+        tables: &Tables<'_>,
+        new_batches: &[Arc<LoggedBatch>],
+        applications: &Applications,
+        cluster: ClusterView<'_>,
+        own_records: &OwnRecords,
+    ) -> Result<()> {
+        if new_batches.is_empty() && own_records.is_empty() {
+            return Ok(());
+        }
+        if !self.has_stored_marks {
+            let stored = tables.marks().all()?;
+            // This node need not keep those of its records that the stored tree has.
+            own_records.drop_folded(cluster.own_id(), &stored);
+            self.marks.raise_to(&stored);
+            self.has_stored_marks = true;
+        }
+        new_batches.iter().try_for_each(|batch| self.replay_batch(tables, batch))?;
+        self.replay_own_records(tables, applications, cluster, own_records)
+    }
+
+    /// Replays this node's records above the marks. A record that the log lacks is replayed only while its grant lasts,
+    /// because it can never be committed afterwards.
     fn replay_own_records(
         &mut self,
         tables: &Tables<'_>,
@@ -135,11 +160,13 @@ impl Overlay {
         own_records: &OwnRecords,
     ) -> Result<()> {
         let own_id = cluster.own_id();
-        for missing in own_records.records_after(|directory| self.marks.get(own_id, directory)) {
-            let directory = &missing.writer.directory;
-            let is_granted = applications.has_grant(own_id, directory, missing.writer.epoch);
+        for run in own_records.records_after(|directory| self.marks.get(own_id, directory)) {
+            let directory = &run.writer.directory;
+            // An epoch is the number of a grant.
+            let is_granted = applications.has_grant(own_id, directory, run.writer.epoch);
+            // A batch may have been logged since the new batches were fetched.
             let last_logged = cluster.logged_number(directory);
-            for record in &missing.records {
+            for record in &run.records {
                 if is_granted || record.number <= last_logged {
                     self.replay(tables, own_id, directory, &record.bytes)?;
                 }
@@ -173,7 +200,8 @@ impl Overlay {
         Ok(())
     }
 
-    /// Returns a counter that changes whenever the overlay does, except by [`Self::add`].
+    /// Returns a counter that changes whenever the overlay is reset or replays something. [`Self::add`] need not change
+    /// it, because this node makes only one record at a time.
     pub fn generation(&self) -> u64 {
         self.generation
     }

@@ -85,28 +85,35 @@ pub enum Durability {
     Awaited,
     /// Within 100 ms, while its call returns at once (write-behind). The record is then the only copy of what was
     /// written, so its content goes to `lost+found` if it is lost.
+    #[serde(rename = "Behind")]
+    // RENAME Behind -> WriteBehind
     Behind,
     /// Together with the next record. This is for the name of a new file, whose content follows soon in any case. An
     /// `fsync` commits the record at once, so a synced name is never lost.
+    #[serde(rename = "Later")]
+    // RENAME Later -> WithNextRecord
     Later,
 }
 
-/// A record that this node has made, as its journal stores it.
+/// A record that this node has made, as it keeps it in memory and in a local file, the *journal*.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct OwnRecord {
     pub writer: SoleWriter,
     pub number: i64,
     /// When the record has to reach a quorum.
-    pub promise: Durability,
+    #[serde(rename = "promise")]
+    pub durability: Durability,
     /// The encoded [`Record`].
     pub bytes: Bytes,
-    /// The keys that stand for the names and entries that it changes. The other nodes are told these ahead of the
+    /// Hashes of the names and files that it changes. The other nodes are told these ahead of the
     /// record, so that their readers wait for it.
     #[serde(skip)]
     pub keys: Vec<u64>,
     /// Whether the record follows a transaction of one of the application's databases that had returned, but had not
-    /// reached a quorum. If a reboot destroys that transaction, the record must not take effect either.
+    /// reached a quorum. If a reboot destroys that transaction, the record must not take effect either. The journal
+    /// stores this flag in a byte of its own.
     #[serde(skip)]
+    // RENAME follows_commit -> follows_pending_commit
     pub follows_commit: bool,
     #[serde(skip, default = "Instant::now")]
     pub made_at: Instant,
@@ -116,14 +123,14 @@ impl OwnRecord {
     pub fn new(
         writer: SoleWriter,
         record: &Record,
-        promise: Durability,
+        durability: Durability,
         keys: Vec<u64>,
     ) -> io::Result<Self> {
         let bytes = record.encode()?;
         Ok(Self {
             writer,
             number: record.number,
-            promise,
+            durability,
             bytes,
             keys,
             follows_commit: false,

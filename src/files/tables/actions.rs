@@ -4,7 +4,8 @@
 //! replicates a change as a [record](crate::records), a list of actions that every node applies to its own tree. So an
 //! action carries all ids and numbers that it needs, and reads nothing but the tables. It has the same effect on each
 //! node, even if the tree has changed elsewhere, or the file's content was moved to other storage. The encoding is a
-//! part of the wire format.
+//! part of the wire format. A record is *lost*, and never takes effect, if its node loses the right to write the
+//! directory before a quorum has it. The content that it wrote is then saved in `lost+found`.
 //!
 //! A file's content is a list of *pieces* of 64 KiB. A *stamp* is a number that a request stores in the entry that it
 //! changes. If the request is retried, the stamp shows that the change is made already.
@@ -16,7 +17,8 @@ use super::contents::Contents;
 use super::entries::Entries;
 use super::entry::{Entry, ExpectedKind, FileId, Name, Permissions};
 use super::layout::{HOLE, PieceId};
-use super::pieces::{Patch, Pieces};
+use super::patch::Patch;
+use super::pieces::Pieces;
 use super::schema::check_size;
 use super::transaction::Transaction;
 use super::xattrs::Xattrs;
@@ -29,10 +31,10 @@ use litefs_py_blocks::PIECE_BYTES;
 pub enum Action {
     /// Makes a new entry. `target` is the target of a symbolic link.
     Make { id: FileId, name: Name, permissions: Permissions, target: Vec<u8>, stamp: i64 },
-    /// Adds a hard link to `file`. `row` is the id of the new name's row.
+    /// Adds `name` as a hard link to `file`. Each name has a row in the table of entries, and `row` is the new one's id.
     Link { file: FileId, row: FileId, name: Name },
-    /// Removes a name. `last_of` is the id of the entry if that has no other name. Applying the action ignores it. It
-    /// only tells that the file's content need not be saved if the record never takes effect.
+    /// Removes a name. If this is a file's last name, `last_of` is the file's id, so that its content is not saved if
+    /// the record is lost. Applying the action ignores that field.
     Remove { name: Name, expected: ExpectedKind, last_of: Option<FileId> },
     /// Renames an entry. The new name must be free.
     Rename { from: Name, to: Name },
@@ -77,7 +79,8 @@ impl NewAttributes {
 pub struct NewContent {
     /// The file's id, version, size, time, stamp and permissions afterwards.
     pub entry: Entry,
-    /// The version to which `pieces` apply.
+    /// The version to which `pieces` apply. It is checked only when a lost record is saved, since nobody else writes the
+    /// file while records take effect.
     pub previous_version: i64,
     /// Whether the permissions in `entry` apply. Otherwise the file keeps those that it has.
     pub sets_permissions: bool,
@@ -86,7 +89,7 @@ pub struct NewContent {
     pub is_appended: bool,
     /// The changed pieces, each with its index in the file.
     pub pieces: Vec<(usize, NewPiece)>,
-    /// The file's path, under which the content goes to `lost+found` if the record never takes effect.
+    /// The file's path, under which the content goes to `lost+found` if the record is lost.
     pub path: Vec<u8>,
 }
 
@@ -197,7 +200,7 @@ impl<'a> Actions<'a> {
             *slot = match new {
                 NewPiece::Hole => HOLE,
                 NewPiece::Whole { id, bytes } => {
-                    self.pieces.store_as(*id, bytes)?;
+                    self.pieces.store_replayed(*id, bytes)?;
                     *id
                 }
                 NewPiece::Patch { id, patch } => {

@@ -13,8 +13,8 @@
 //!
 //! # Rules
 //!
-//! - **No version refers to expired content.** A version is refused if one of its pieces has expired. Without it, the
-//!   version refers to a piece whose last other file was removed meanwhile, and nobody has its content.
+//! - **No version refers to expired content.** A version is refused if one of its pieces has expired. That shows when its
+//!   uses are counted. Otherwise a file could share a piece that was deleted while the new version was being prepared.
 
 use std::collections::{BTreeMap, BTreeSet};
 

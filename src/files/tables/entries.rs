@@ -151,6 +151,7 @@ impl<'a> Entries<'a> {
     }
 
     /// Like [`Self::child`], but a missing name is ENOENT.
+    // RENAME existing -> existing_by_name
     pub fn existing(&self, name: &Name) -> Result<Entry> {
         self.child(name.parent, &name.name)?.ok_or(Errno(libc::ENOENT))
     }
@@ -383,6 +384,7 @@ impl<'a> Entries<'a> {
     ///
     /// The file's own row has to stay, because its id identifies the file. So if the name is that of the own row, any
     /// one hard link is deleted instead, and the own row takes over its name.
+    // RENAME unlink -> remove_one_of_several_names
     fn unlink(&self, file: &Entry) -> Result<()> {
         let link = match file.link_row {
             Some(row) => self.get(row)?,

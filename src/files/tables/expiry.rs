@@ -8,7 +8,7 @@
 //! 1. [`UnusedRows::all`] lists the unused rows.
 //! 2. [`ExpiryTimers::update`] measures for how long this node has seen each of them, and returns those that have
 //!    *expired*.
-//! 3. On the leader, [`UnusedRows::expire`] deletes those.
+//! 3. On the leader, [`UnusedRows::delete_expired`] deletes those.
 //!
 //! Despite its name, the column `expires_ns` is never compared with a clock. It serves as a *stamp*: a writer *renews*
 //! a row by storing another value, which restarts the timer. The value also says why the content is unused:
@@ -16,7 +16,9 @@
 //! | Stamp | The content |
 //! |---|---|
 //! | Odd | Is *replaced*: files have stopped using it, and nobody has asked for it since |
-//! | Even | Is wanted: it was uploaded or renewed for a file. For a piece, the stamp is a whole number of seconds. |
+//! | Even | Is wanted: it was uploaded or renewed for a file. Such a piece stays for an hour ([`is_upload_stamp`]). |
+//!
+//! A removed entry has no such column, and its `ctime_ns` serves as its stamp.
 //!
 //! Replaced content need not wait for its expiry. It is deleted as soon as all members of the cluster have *released*
 //! it, by reporting that none of their programs needs it ([`ExpiryTimers::replaced_before`] finds the candidates).
@@ -36,8 +38,8 @@ use super::contents::Contents;
 use super::entries::Entries;
 use super::entry::REMOVED;
 use super::layout::{PieceId, in_block, is_patch};
-use super::pieces::{SENT_AHEAD_LIFETIME, is_sent_ahead};
 use super::transaction::Transaction;
+use super::upload_stamp::{UPLOAD_LIFETIME, is_upload_stamp};
 use crate::error::Result;
 
 /// How many unused rows of each table a node times at once. The timers of any further rows start when these are
@@ -54,6 +56,7 @@ enum Table {
 
 impl Table {
     /// Returns the query for the id and the stamp of each unused row.
+    // RENAME unused -> unused_query
     fn unused(self) -> String {
         match self {
             Self::Entries => format!("SELECT id, ctime_ns FROM entries WHERE parent = {REMOVED}"),
@@ -74,6 +77,7 @@ pub struct UnusedRow {
 impl UnusedRow {
     /// For a piece or a block, returns the id by which the nodes release it, and its stamp. A block has the id of its
     /// first piece. Returns `None` for an entry.
+    // RENAME content -> release_key
     pub fn content(&self) -> Option<(PieceId, i64)> {
         match self.table {
             Table::Entries => None,
@@ -92,7 +96,7 @@ impl UnusedRow {
             // An entry stays only for programs that have just looked it up. By default, that is 10 s instead of 2 min.
             Table::Entries => expiry / 12,
             // The piece was uploaded ahead of the version that will use it, and the upload may take long.
-            Table::Pieces if is_sent_ahead(self.stamp) => SENT_AHEAD_LIFETIME,
+            Table::Pieces if is_upload_stamp(self.stamp) => UPLOAD_LIFETIME,
             Table::Pieces | Table::Blocks => expiry,
         }
     }
@@ -167,6 +171,7 @@ impl<'a> UnusedRows<'a> {
     }
 
     /// Deletes a row, unless it was used or renewed since it was read.
+    // RENAME expire -> delete_expired
     pub fn expire(&self, UnusedRow { table, id, stamp }: UnusedRow) -> Result<()> {
         let query = format!("{} AND id = ?", table.unused());
         let present_stamp = self.transaction.rows(&query, [id], |row| row.get::<_, i64>(1))?;

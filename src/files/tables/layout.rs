@@ -12,7 +12,7 @@
 //! The base of a patch may be a patch too, which makes a *chain*. The bits of the last two kinds of id are:
 //!
 //! ```text
-//! patch:            bit 61 | unique number (from bit 7) | OUTSIDE_THE_TREE (bit 6) | weight (bits 0 to 5)
+//! patch:            bit 61 | unique number (from bit 7) | BASE_IS_BLOCK_OR_HOLE (bit 6) | weight (bits 0 to 5)
 //! piece of a block: bit 62 | id of the block (from bit 6)                          | index  (bits 0 to 5)
 //! ```
 //!
@@ -49,6 +49,7 @@ pub fn block_of(piece: PieceId) -> Option<(BlockId, usize)> {
 
 /// Returns the id that stands for the row which counts the piece's uses. All pieces of a block share the block's row,
 /// for which the id of the first piece stands. Any other piece has a row of its own.
+// RENAME row_of -> use_count_key
 pub fn row_of(piece: PieceId) -> PieceId {
     block_of(piece).map_or(piece, |(block, _)| in_block(block, 0))
 }
@@ -58,6 +59,7 @@ const PATCH: PieceId = 1 << 61;
 
 /// The bit in the id of a patch which says that its chain begins with a hole or a piece of a block. The tree then
 /// stores only the patches, and no whole piece.
+// RENAME OUTSIDE_THE_TREE -> BASE_IS_BLOCK_OR_HOLE
 const OUTSIDE_THE_TREE: PieceId = 1 << 6;
 
 /// The lowest 6 bits of a patch's id are its *weight*: the size of the whole chain of patches down to the unpatched

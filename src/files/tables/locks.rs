@@ -74,6 +74,7 @@ impl<'a> LockRows<'a> {
 
     /// Like [`Self::conflict`], but ignores the lockers of this node for which `is_released` holds. Their programs have
     /// released them, and only the commit of that is missing.
+    // RENAME held_conflict -> conflict_ignoring_released
     pub fn held_conflict(
         &self,
         (locker, range, kind): (Locker, ByteRange, LockKind),
@@ -321,6 +322,7 @@ impl<'a> LeaseTable<'a> {
     /// A lock needs none if its file lies in the directory of an application (a service that the cluster runs on one
     /// node at a time), and its node runs that application. If that node dies, the application's next start frees the
     /// lock. `holder_of` returns the node that runs the application which owns a path.
+    // RENAME nodes_in_need -> nodes_that_need_a_lease
     pub fn nodes_in_need(&self, holder_of: impl Fn(&[u8]) -> Option<i64>) -> Result<BTreeSet<i64>> {
         let mut nodes = BTreeSet::new();
         let query = "SELECT DISTINCT node, file FROM locks";

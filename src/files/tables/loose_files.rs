@@ -24,9 +24,10 @@ impl<'a> LooseFiles<'a> {
 
     /// Lists a file if these pieces have a loose range, and otherwise takes it off the list. It is due only after a
     /// quarter of the expiry time, so that a range that keeps changing is not packed at once.
+    // RENAME note -> list_if_loose
     pub(super) fn note(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
         if pieces.chunks(RANGE_PIECES).any(is_loose) {
-            let due_ns = self.transaction.now_ns() + self.transaction.expiry_ns() / 4;
+            let due_ns = self.transaction.now_ns() + self.transaction.retention_ns() / 4;
             self.transaction
                 .run("INSERT OR IGNORE INTO loose_files VALUES (?, ?)", [file, due_ns])
                 .map(drop)
@@ -79,7 +80,7 @@ impl<'a> LooseFiles<'a> {
     pub fn note_packed(&self, file: FileId) -> Result<()> {
         let later = "UPDATE loose_files SET due_ns = ? WHERE file = ?";
         self.transaction
-            .run(later, [self.transaction.now_ns() + self.transaction.expiry_ns() / 4, file])
+            .run(later, [self.transaction.now_ns() + self.transaction.retention_ns() / 4, file])
             .map(drop)
     }
 }

@@ -10,7 +10,7 @@
 //! - [`expiry`] deletes the rows that nothing uses, and [`pages`] gives the free pages back to the disk.
 //! - [`locks`] has the file locks of all nodes.
 //! - [`actions`] describes changes as data. A list of actions can be replicated as a *record*, which each node replays,
-//!   and which is cheaper than replicating the changed pages. [`marks`] says which records the tree has.
+//!   and which is cheaper than replicating the changed pages. [`marks`] says which records are applied already.
 
 mod actions;
 mod blocks;
@@ -25,9 +25,11 @@ mod locks;
 mod loose_files;
 mod marks;
 mod pages;
+mod patch;
 mod pieces;
 pub mod schema;
 mod transaction;
+mod upload_stamp;
 mod xattrs;
 
 pub use actions::{Action, NewAttributes, NewContent, NewPiece};
@@ -41,7 +43,8 @@ pub use layout::{
     is_loose, is_patch, is_worth_a_block, patch_id, pieces_of_range, row_of, to_bytes,
 };
 pub use locks::{FileLock, Locker, WantedLock};
-pub use pieces::{Patch, Piece};
+pub use patch::Patch;
+pub use pieces::Piece;
 pub use schema::{FILE_BYTES_MAX, check_size};
 pub use transaction::{EXPIRY, Transaction, now_ns};
 
@@ -90,6 +93,7 @@ impl<'a> Tables<'a> {
     }
 
     /// Returns the same SQLite transaction, for replaying a change that `node` has made at this time.
+    // RENAME as_of -> acting_as
     pub fn as_of(&self, node: i64, now_ns: i64) -> Self {
         Self::from_transaction(self.transaction.as_of(node, now_ns))
     }

@@ -2,51 +2,42 @@
 //!
 //! Pieces are rows of the *tree*, the replicated SQLite database of all ordinary files, or parts of *blocks*, the files
 //! beside it that hold large content. A piece never changes. Equal pieces are found by their hash and stored once, so
-//! only what has changed of a file is replicated. A piece without a use *expires*: it is deleted after a while
-//! ([`super::expiry`]).
+//! only what has changed of a file is replicated.
 //!
 //! A *patch* is a piece that is stored as its differences from another piece, its *base*. The base may be a patch too,
 //! which makes a *chain*. The id of a piece says whether it is a patch, a part of a block, or a [`HOLE`] of zeros.
 //!
-//! New pieces come in two ways. An upload calls [`Pieces::store`], ahead of the version that will use the piece. A
-//! small change is described as data that all nodes can replay: its author picks the ids with [`Pieces::id_for`], and
-//! the replay calls [`Pieces::store_as`] and [`Pieces::insert_patch`].
+//! New pieces come in two ways:
+//!
+//! - An upload calls [`Pieces::store_uploaded`], ahead of the version of the file that will use the piece.
+//! - A small change is replayed on every node. Its author picks the ids with [`Pieces::find_or_allocate_id`], and the
+//!   replay calls [`Pieces::store_replayed`] and [`Pieces::insert_patch`].
+//!
+//! A piece without a use *expires*: [`super::expiry`] deletes it after a while. For that, this module writes a *stamp*
+//! into the column `expires_ns`. Each new stamp restarts the piece's timer, and says how long that runs: an hour after an
+//! [`upload_stamp`], and normally two minutes at most after a `replaced_stamp`.
 //!
 //! # Rules
 //!
 //! - **A used patch keeps its base.** A patch counts as a use of its base for exactly as long as something uses the
-//!   patch, so a chain expires as a whole. Without it, the base expires beneath a file, or each level of a chain keeps
-//!   the next one for another two minutes.
+//!   patch. So the base cannot expire beneath a file, and an unused chain expires as a whole instead of level by level.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use rusqlite::params;
-use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::blocks::BlockTable;
 use super::layout::{HOLE, PieceId, block_of, is_patch, patch_id, row_of};
+use super::patch::Patch;
 use super::transaction::Transaction;
+use super::upload_stamp::upload_stamp;
 use crate::error::{FileError, Result};
 use litefs_py_blocks::PIECE_BYTES;
 use litefs_py_store::OwnTransaction;
 
 /// A longer chain of patches means that the tree is damaged. Writers stop far earlier ([`super::can_be_patched`]).
 const CHAIN_MAX: usize = 256;
-
-/// How long an unused piece stays that was uploaded ahead of the version that will use it.
-pub(super) const SENT_AHEAD_LIFETIME: Duration = Duration::from_hours(1);
-
-const SECOND_NS: i64 = 1_000_000_000;
-
-/// Whether a piece with this `expires_ns` was uploaded ahead of its version.
-///
-/// The nodes' clocks may differ, so the column is never compared with a clock, and only its form matters.
-/// [`Pieces::store`] writes a whole number of seconds, and everything else writes an odd number.
-pub(super) fn is_sent_ahead(expires_ns: i64) -> bool {
-    expires_ns % SECOND_NS == 0
-}
 
 /// The bytes of a new piece, with their hash.
 pub struct Piece {
@@ -122,11 +113,9 @@ impl<'a> Pieces<'a> {
 
     /// Stores an uploaded piece, which no file uses yet, and returns its id. If an equal piece exists, it returns that
     /// one, and postpones its expiry.
+    // RENAME store -> store_uploaded
     pub fn store(&self, piece: &Piece) -> Result<PieceId> {
-        // This is rounded to a whole second for `is_sent_ahead`.
-        let expires_ns = (self.transaction.now_ns() / SECOND_NS
-            + SENT_AHEAD_LIFETIME.as_secs().cast_signed())
-            * SECOND_NS;
+        let expires_ns = upload_stamp(self.transaction.now_ns());
         if let Some(id) = self.with_hash(piece.sha256)? {
             self.transaction.run(
                 "UPDATE pieces SET expires_ns = ? WHERE id = ? AND uses = 0",
@@ -139,6 +128,7 @@ impl<'a> Pieces<'a> {
     }
 
     /// Returns the id of the piece that has these bytes, or else allocates a new id. It stores nothing.
+    // RENAME id_for -> find_or_allocate_id
     pub fn id_for(&self, bytes: &[u8]) -> Result<PieceId> {
         if let Some(sha256) = hash_if_worth_sharing(bytes)
             && let Some(id) = self.with_hash(sha256)?
@@ -152,9 +142,9 @@ impl<'a> Pieces<'a> {
         self.transaction.value("SELECT id FROM pieces WHERE sha256 = ?", [sha256])
     }
 
-    /// Stores a piece under the id from [`Self::id_for`], unless that id exists. It needs the bytes even for the id of
+    /// Stores a piece under the id from [`Self::find_or_allocate_id`], unless that id exists. It needs the bytes even for the id of
     /// a shared piece, because that piece may have expired since.
-    pub(super) fn store_as(&self, id: PieceId, bytes: &[u8]) -> Result<()> {
+    pub(super) fn store_replayed(&self, id: PieceId, bytes: &[u8]) -> Result<()> {
         let exists = self.uses(id)?.is_some();
         if exists {
             return Ok(());
@@ -164,7 +154,7 @@ impl<'a> Pieces<'a> {
             Some(sha256) if self.with_hash(sha256)?.is_none() => Some(sha256),
             _ => None,
         };
-        self.insert_piece(id, sha256, bytes, self.expires_ns())
+        self.insert_piece(id, sha256, bytes, self.transaction.replaced_stamp())
     }
 
     fn insert_piece(
@@ -180,11 +170,6 @@ impl<'a> Pieces<'a> {
         self.transaction.run("INSERT INTO piece_bytes VALUES (?, ?)", params![id, bytes]).map(drop)
     }
 
-    /// Returns an odd `expires_ns`. With that, a piece may be deleted soon after its uses have dropped to zero.
-    fn expires_ns(&self) -> i64 {
-        self.transaction.replaced_stamp()
-    }
-
     /// Adds `change` to the uses of a piece, and fails if the piece has expired. A patch counts as one use of its base
     /// for as long as it has any use itself.
     pub(super) fn add_uses(&self, id: PieceId, change: i64) -> Result<()> {
@@ -195,16 +180,19 @@ impl<'a> Pieces<'a> {
             return Ok(());
         }
         let add = "UPDATE pieces SET uses = uses + ?, expires_ns = ? WHERE id = ?";
-        if self.transaction.run(add, [change, self.expires_ns(), id])? == 0 {
+        if self.transaction.run(add, [change, self.transaction.replaced_stamp(), id])? == 0 {
             cov_mark::hit!(expired_piece_is_refused);
             return Err(FileError::PieceGone);
         }
-        // A patch has got its first uses if the count now equals a positive `change`. It has lost its last use if the
-        // count is zero after a negative one.
-        let count_if_first_or_last = change.max(0);
-        if is_patch(id) && self.uses(id)? == Some(count_if_first_or_last) {
-            cov_mark::hit!(patch_uses_its_base);
-            self.add_uses(self.base_of(id)?, change.signum())?;
+        if is_patch(id)
+            && let Some(uses_after) = self.uses(id)?
+        {
+            let got_first_use = change > 0 && uses_after == change;
+            let lost_last_use = change <= 0 && uses_after == 0;
+            if got_first_use || lost_last_use {
+                cov_mark::hit!(patch_uses_its_base);
+                self.add_uses(self.base_of(id)?, change.signum())?;
+            }
         }
         Ok(())
     }
@@ -227,7 +215,7 @@ impl<'a> Pieces<'a> {
         base: PieceId,
         new_base: PieceId,
     ) -> Result<Option<PieceId>> {
-        let (bottom, patches) = self.patches_above(id, base)?;
+        let (bottom, patches) = self.chain_down_to(id, Some(base))?;
         if bottom != base {
             return Ok(None);
         }
@@ -241,7 +229,7 @@ impl<'a> Pieces<'a> {
     }
 
     /// Returns these ids, plus those of all pieces on which a patch among them depends. The id of a block's first piece
-    /// stands for the whole block ([`row_of`]).
+    /// stands for the whole block ([`use_count_key`]).
     pub fn with_bases(&self, rows: &BTreeSet<PieceId>) -> Result<BTreeSet<PieceId>> {
         let mut all = BTreeSet::new();
         for mut id in rows.iter().copied() {
@@ -259,8 +247,10 @@ impl<'a> Pieces<'a> {
     /// Stores a patch on `base`, without a use so far.
     pub(super) fn insert_patch(&self, id: PieceId, base: PieceId, patch: &Patch) -> Result<()> {
         let bytes = postcard::to_vec(patch).map_err(std::io::Error::other)?;
-        self.transaction
-            .run("INSERT INTO pieces VALUES (?, NULL, 0, ?)", [id, self.expires_ns()])?;
+        self.transaction.run(
+            "INSERT INTO pieces VALUES (?, NULL, 0, ?)",
+            [id, self.transaction.replaced_stamp()],
+        )?;
         self.transaction
             .run("INSERT INTO patches VALUES (?, ?, ?)", params![id, base, bytes])
             .map(drop)
@@ -273,14 +263,19 @@ impl<'a> Pieces<'a> {
     }
 
     /// Returns the piece at the bottom of the chain of `id`, and the patches in the order in which they apply to it.
+    // RENAME unpatched -> chain_of
     pub fn unpatched(&self, id: PieceId) -> Result<(PieceId, Vec<Patch>)> {
-        self.patches_above(id, HOLE)
+        self.chain_down_to(id, None)
     }
 
-    /// Like [`Self::unpatched`], but it stops early if it reaches the piece `bottom`.
-    fn patches_above(&self, mut id: PieceId, bottom: PieceId) -> Result<(PieceId, Vec<Patch>)> {
+    /// Like [`Self::chain_of`], but it stops early if it reaches the piece `stop_at`.
+    fn chain_down_to(
+        &self,
+        mut id: PieceId,
+        stop_at: Option<PieceId>,
+    ) -> Result<(PieceId, Vec<Patch>)> {
         let mut patches = Vec::new();
-        while is_patch(id) && id != bottom {
+        while is_patch(id) && Some(id) != stop_at {
             let query = "SELECT base, bytes FROM patches WHERE id = ?";
             let row: Option<(PieceId, Vec<u8>)> =
                 self.transaction.rows(query, [id], |row| row.try_into())?.pop();
@@ -303,58 +298,8 @@ impl<'a> Pieces<'a> {
     }
 }
 
-/// Pieces are compared in units of this size.
-const UNIT_BYTES: usize = 64;
-
-/// The differences of a piece from its base. With it, a small write into a large file takes about its own size.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Patch {
-    /// The base is cut to this length, or filled with zeros.
-    len: usize,
-    /// The changed bytes, each stretch with its offset in the piece.
-    ranges: Vec<(usize, bytes::Bytes)>,
-}
-
-impl Patch {
-    /// Returns the patch that turns `base` into `new`.
-    pub fn between(base: &[u8], new: &[u8]) -> Self {
-        let mut base = base.to_vec();
-        base.resize(new.len(), 0);
-        let mut ranges: Vec<std::ops::Range<usize>> = Vec::new();
-        for start in (0..new.len()).step_by(UNIT_BYTES) {
-            let unit = start..new.len().min(start + UNIT_BYTES);
-            if base[unit.clone()] != new[unit.clone()] {
-                match ranges.last_mut() {
-                    Some(last) if last.end == start => last.end = unit.end,
-                    _ => ranges.push(unit),
-                }
-            }
-        }
-        let with_bytes = |range: std::ops::Range<usize>| (range.start, new[range].to_vec().into());
-        Self { len: new.len(), ranges: ranges.into_iter().map(with_bytes).collect() }
-    }
-
-    /// How many bytes it changes.
-    pub fn bytes(&self) -> usize {
-        self.ranges.iter().map(|(_, bytes)| bytes.len()).sum()
-    }
-
-    /// Turns the bytes of the base into those of the patched piece. Even with a damaged patch, the result is no longer
-    /// than a piece.
-    pub fn apply_to(&self, piece: &mut Vec<u8>) {
-        piece.resize(self.len.min(PIECE_BYTES as usize), 0);
-        for (offset, bytes) in &self.ranges {
-            if let Some(place) = piece.get_mut(*offset..offset.saturating_add(bytes.len())) {
-                place.copy_from_slice(bytes);
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
     use crate::tables::fixtures::{FILE, leader, on, tree};
     use crate::tables::{EXPIRY, ExpectedKind, ROOT};
@@ -365,7 +310,7 @@ mod tests {
         let tables = on(&sql, 1, 0);
         for (bytes, is_shared) in [(vec![1; 4095], false), (vec![1; 4096], true)] {
             let id = tables.pieces().id_for(&bytes).unwrap();
-            tables.pieces().store_as(id, &bytes).unwrap();
+            tables.pieces().store_replayed(id, &bytes).unwrap();
             assert_eq!(tables.pieces().read(id).unwrap(), bytes);
             assert_eq!(tables.pieces().id_for(&bytes).unwrap() == id, is_shared);
         }
@@ -441,23 +386,5 @@ mod tests {
             tables.transaction().value::<i64>("SELECT count(*) FROM patches", []).unwrap(),
             Some(0)
         );
-    }
-
-    proptest! {
-        #[test]
-        fn a_patch_makes_the_new_piece_and_has_little_else(
-            base in proptest::collection::vec(0..3_u8, 0..900),
-            len in 0..900_usize,
-            writes in proptest::collection::vec(0..900_usize, 0..4),
-        ) {
-            let mut new = base.clone();
-            new.resize(len, 0);
-            writes.iter().filter(|at| **at < len).for_each(|at| new[*at] = 9);
-            let patch = Patch::between(&base, &new);
-            prop_assert!(patch.bytes() <= writes.len() * UNIT_BYTES);
-            let mut patched = base;
-            patch.apply_to(&mut patched);
-            prop_assert_eq!(patched, new);
-        }
     }
 }

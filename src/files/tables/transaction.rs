@@ -38,7 +38,7 @@ pub struct Transaction<'a> {
     /// That node's wall-clock time, which stays the same for the whole transaction.
     now_ns: i64,
     /// [`EXPIRY`], unless [`Self::with_expiry`] has set another time.
-    expiry_ns: i64,
+    retention_ns: i64,
     read_block: BlockReader<'a>,
     /// A key for each name and entry that has changed. The committer sends these keys to the other nodes, which then
     /// stop answering from their caches.
@@ -55,7 +55,7 @@ impl<'a> Transaction<'a> {
             sql,
             node,
             now_ns,
-            expiry_ns: EXPIRY.as_nanos() as i64,
+            retention_ns: EXPIRY.as_nanos() as i64,
             read_block: &|block, _| Err(BlockError::Missing(*block)),
             changed: RefCell::default(),
             reserved: RefCell::default(),
@@ -63,12 +63,13 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns another handle on the same SQLite transaction, for replaying a change that `node` made at `now_ns`.
+    // RENAME as_of -> acting_as
     pub(super) fn as_of(&self, node: i64, now_ns: i64) -> Self {
-        Self { expiry_ns: self.expiry_ns, ..Self::new(self.sql, node, now_ns) }
+        Self { retention_ns: self.retention_ns, ..Self::new(self.sql, node, now_ns) }
     }
 
     pub fn with_expiry(self, expiry: Duration) -> Self {
-        Self { expiry_ns: expiry.as_nanos() as i64, ..self }
+        Self { retention_ns: expiry.as_nanos() as i64, ..self }
     }
 
     /// Sets the reader of blocks. Without one, all blocks count as missing.
@@ -88,15 +89,15 @@ impl<'a> Transaction<'a> {
         self.now_ns
     }
 
-    pub(super) fn expiry_ns(&self) -> i64 {
-        self.expiry_ns
+    pub(super) fn retention_ns(&self) -> i64 {
+        self.retention_ns
     }
 
     /// Returns the value for the column `expires_ns` of content that files stop using now. The lowest bit of that
     /// column is a [flag](super::expiry): if it is set, the content was replaced, and may be deleted as soon as no node
     /// needs it.
     pub(super) fn replaced_stamp(&self) -> i64 {
-        (self.now_ns + self.expiry_ns) | 1
+        (self.now_ns + self.retention_ns) | 1
     }
 
     pub(super) fn read_piece(&self, block: &Block, index: usize) -> Result<Vec<u8>> {

@@ -5,7 +5,7 @@
 //!
 //! Directories and ordinary files are the *entries* of the *tree*, a replicated store in the crate `files`. If another
 //! node replaces a file's content while a program here has it open, that program keeps its version. Each such version
-//! is a [`FileInstance`], with its own inode in the kernel. [`node_of`] and [`instance_of`] convert between the two.
+//! is a [`FileInstance`], with its own inode in the kernel. [`kernel_inode_of`] and [`instance_of`] convert between the two.
 //!
 //! Databases are stored outside the tree, and have their own handlers. When SQLite begins to use an ordinary file, the
 //! file becomes a database, but the kernel keeps using the file's inode. The database is then *bound* to that inode.
@@ -22,7 +22,7 @@ use super::locks::Interrupts;
 use crate::mountpoint;
 use crate::nodes::attributes::entry_attributes;
 use crate::nodes::caching::FileCache;
-use crate::nodes::inodes::{instance_of, node_of};
+use crate::nodes::inodes::{instance_of, kernel_inode_of};
 use crate::process;
 use crate::shared::SharedState;
 use litefs_py_files::Revision;
@@ -36,9 +36,9 @@ use litefs_py_fuse::{Connection, FileAttr, FileHandle, INodeNo, OpenFlags, Reque
 /// restarts and the kernel resends an OPEN, the request gets the same handle again, so none is leaked.
 const FILE_HANDLE_BIT: u64 = 1 << 62;
 
-/// The handle of an ordinary file has this bit too if it is *unflushed*: it is read-only, and the kernel is told to send
+/// The handle of an ordinary file has this bit too if it is read-only, and the kernel is told to send
 /// no FLUSH for it (`FOPEN_NOFLUSH`). That saves each `close` a request.
-const UNFLUSHED_HANDLE_BIT: u64 = 1 << 61;
+const NO_FLUSH_HANDLE_BIT: u64 = 1 << 61;
 
 /// The maximum length of [`TreeContext::retrying_threads`].
 const RETRYING_THREADS_MAX: usize = 256;
@@ -50,16 +50,15 @@ pub type Result<T> = std::result::Result<T, FileError>;
 pub(crate) struct TreeContext {
     /// The state of the mount as a whole, with the table of databases and their handlers.
     pub(super) shared: Arc<SharedState>,
-    /// The tree.
-    pub(super) files: Arc<Files>,
+    pub(super) tree: Arc<Files>,
     pub(super) connection: Weak<Connection>,
     /// Held while a database is bound to an inode, or while that is undone because it becomes an ordinary file again.
-    pub(super) binding: tokio::sync::Mutex<()>,
+    pub(super) binding_lock: tokio::sync::Mutex<()>,
     /// The reverse of a binding: inodes that were created for a database, and now stand for the ordinary file that the
     /// database has become.
     pub(super) aliases: RwLock<HashMap<INodeNo, FileInstance>>,
     /// The files that are being executed as programs, by the handles that `execve` has opened.
-    pub(super) executed: Mutex<HashMap<u64, FileInstance>>,
+    pub(super) running_programs: Mutex<HashMap<u64, FileInstance>>,
     /// The threads whose `open` the kernel is about to retry, with the newest first ([`Call::retry_open`]).
     retrying_threads: Mutex<VecDeque<u32>>,
     /// Tells a request that waits for a lock that its program has got a signal.
@@ -80,22 +79,22 @@ impl TreeContext {
         Ok(Self {
             directory_locks: Arc::new(DirectoryLocks::new(Arc::clone(&files), minor)),
             shared,
-            files,
+            tree: files,
             connection: Arc::downgrade(connection),
-            binding: tokio::sync::Mutex::default(),
+            binding_lock: tokio::sync::Mutex::default(),
             aliases: RwLock::default(),
-            executed: Mutex::default(),
+            running_programs: Mutex::default(),
             retrying_threads: Mutex::default(),
             interrupts: Interrupts::default(),
         })
     }
 }
 
-/// One request of the kernel, with the state that its handler needs. `shared` and `files` are those of the context.
+/// One request of the kernel, with the state that its handler needs. `shared` and `tree` are those of the context.
 pub(super) struct Call<'a> {
     pub context: &'a TreeContext,
     pub shared: &'a SharedState,
-    pub files: &'a Files,
+    pub tree: &'a Files,
     pub request: &'a Request<'a>,
 }
 
@@ -124,7 +123,7 @@ pub enum Answer {
     Xattr(Vec<u8>, u32),
     Created(FileAttr, FileHandle),
     /// The result of `F_GETLK`: a conflicting lock, or the `kind` `F_UNLCK` if there is none.
-    Locked {
+    LockStatus {
         start: u64,
         end: u64,
         kind: i32,
@@ -141,9 +140,17 @@ pub fn errno<T>(errno: i32) -> Result<T> {
     Err(FileError::Errno(errno))
 }
 
+/// Ends a handler that has turned a database into an ordinary file, so that the request runs again for that file.
+///
+/// The ESTALE does not reach the program. Either `routing` sees that the inode resolves to something else and repeats the
+/// request, or the kernel looks the name up again.
+pub fn reroute<T>() -> Result<T> {
+    errno(libc::ESTALE)
+}
+
 /// Whether this is the handle of a reader for which the kernel sends no FLUSH.
-pub fn is_unflushed(handle: u64) -> bool {
-    handle & (FILE_HANDLE_BIT | UNFLUSHED_HANDLE_BIT) == FILE_HANDLE_BIT | UNFLUSHED_HANDLE_BIT
+pub fn needs_no_flush(handle: u64) -> bool {
+    handle & (FILE_HANDLE_BIT | NO_FLUSH_HANDLE_BIT) == FILE_HANDLE_BIT | NO_FLUSH_HANDLE_BIT
 }
 
 /// Returns the id of the directory that an inode stands for. Fails with ENOTDIR if the inode is not in the tree, and so
@@ -154,6 +161,7 @@ pub fn directory_of(node: INodeNo) -> Result<FileId> {
 
 impl Call<'_> {
     /// Identifies the request, so that a change is not made twice if the kernel resends it after a restart.
+    // RENAME id -> request_id
     pub fn id(&self) -> RequestId {
         RequestId { number: self.request.number(), is_resent: self.request.is_resent() }
     }
@@ -163,8 +171,8 @@ impl Call<'_> {
         FileHandle(FILE_HANDLE_BIT | self.request.number())
     }
 
-    pub fn new_unflushed_handle(&self) -> FileHandle {
-        FileHandle(UNFLUSHED_HANDLE_BIT | self.new_handle().0)
+    pub fn new_no_flush_handle(&self) -> FileHandle {
+        FileHandle(NO_FLUSH_HANDLE_BIT | self.new_handle().0)
     }
 
     /// Describes the calling process as the opener of a file.
@@ -201,15 +209,15 @@ impl Call<'_> {
 
     /// Whether a database is bound to the inode of this instance.
     pub fn is_database(&self, instance: FileInstance) -> bool {
-        self.shared.inodes.bindings.slot_of(node_of(instance)).is_some()
+        self.shared.inodes.bindings.slot_of(kernel_inode_of(instance)).is_some()
     }
 
     /// Chooses the instance that a program gets if it opens this entry now, and reads its attributes. An instance whose
     /// inode is bound to a database is never chosen.
     fn instance_and_stat(&self, entry: Entry) -> Result<(FileInstance, Stat)> {
         let instance =
-            self.files.open_files.instance_of(&entry, |instance| self.is_database(instance))?;
-        Ok((instance, self.files.attributes.stat_of(instance, Some(entry))?))
+            self.tree.open_files.instance_of(&entry, |instance| self.is_database(instance))?;
+        Ok((instance, self.tree.attributes.stat_of(instance, Some(entry))?))
     }
 
     /// Returns the instance and the attributes that the kernel gets for an entry that it has looked up or created.
@@ -231,14 +239,14 @@ impl Call<'_> {
         let (instance, stat) = self.instance_and_stat(entry)?;
         Ok((
             entry_attributes(instance, &stat),
-            self.files.cache.allow_caching(instance, &stat.entry, revision, request_kind),
+            self.tree.cache.allow_caching(instance, &stat.entry, revision, request_kind),
         ))
     }
 
     /// Returns the current attributes of an instance.
     pub fn attributes(&self, instance: FileInstance) -> Result<FileAttr> {
         let current =
-            self.files.attributes.stat(instance).map(|stat| entry_attributes(instance, &stat));
+            self.tree.attributes.stat(instance).map(|stat| entry_attributes(instance, &stat));
         if instance.file != ROOT {
             return current;
         }

@@ -1,7 +1,7 @@
 //! Answers the requests about the content, the attributes and the extended attributes of one file or directory.
 //!
 //! The module `routing` calls these handlers for an entry of the *tree*, the replicated store of directories and
-//! ordinary files (`self.files`). Each version of a file that is open on this node is a [`FileInstance`], and has its
+//! ordinary files (`self.tree`). Each version of a file that is open on this node is a [`FileInstance`], and has its
 //! own inode in the kernel. So a program keeps reading its version when another node replaces the content.
 //!
 //! A write first stays on this node. It is *published*, which means committed to a quorum, when the file is closed or
@@ -15,7 +15,7 @@ use rustix::fs::{FallocateFlags, XattrFlags};
 
 use super::call::{Answer, Call, Result, errno};
 use crate::nodes::attributes::entry_attributes;
-use crate::nodes::inodes::node_of;
+use crate::nodes::inodes::kernel_inode_of;
 use crate::open::is_like_sqlite;
 use crate::process;
 use litefs_py_commit::file_api::Access;
@@ -37,12 +37,12 @@ impl Call<'_> {
     /// because the kernel then keeps using the database's inode. The tree tracks the kernel's cache only for the
     /// instance's own inode, so nothing may stay cached under the other one.
     fn uses_own_inode(&self, instance: FileInstance) -> bool {
-        self.request.node == node_of(instance)
+        self.request.node == kernel_inode_of(instance)
     }
 
     /// Handles the requests about an open file for which `routing` has no handler of its own.
     pub async fn on_content(&self, instance: FileInstance) -> Result<Answer> {
-        let files = self.files;
+        let files = self.tree;
         let thread = self.request.thread;
         // An arm either returns its own answer, or yields a `Result<()>` that is answered with an empty reply.
         let outcome = match self.request.operation {
@@ -98,7 +98,7 @@ impl Call<'_> {
             }
             Operation::Release { handle, .. } => {
                 self.note_open_finished(instance);
-                self.context.executed.lock().remove(&handle.0);
+                self.context.running_programs.lock().remove(&handle.0);
                 let released = files.content.release(instance, handle.0).await;
                 let unlocked = self.unlock_handle(handle).await;
                 released.and(unlocked)
@@ -121,20 +121,20 @@ impl Call<'_> {
         {
             return Ok(());
         }
-        self.files.syncer.sync_all(thread).await
+        self.tree.syncer.sync_all(thread).await
     }
 
     /// Answers GETATTR.
     pub async fn get_attributes(&self, instance: FileInstance) -> Result<Answer> {
-        self.files.await_announced(Subject::Entry(instance.file)).await;
+        self.tree.await_announced(Subject::Entry(instance.file)).await;
         // The root directory has a fixed cache time, which `routing` adds.
         if instance.file == ROOT || !self.uses_own_inode(instance) {
             return self.attributes(instance).map(Answer::Attributes);
         }
         // The tree's revision is read first, so that `allow_caching` notices a change during the `stat`.
-        let revision = self.files.revision();
-        let stat = self.files.attributes.stat(instance)?;
-        let times = self.files.cache.allow_caching(
+        let revision = self.tree.revision();
+        let stat = self.tree.attributes.stat(instance)?;
+        let times = self.tree.cache.allow_caching(
             instance,
             &stat.entry,
             revision,
@@ -145,14 +145,14 @@ impl Call<'_> {
 
     pub async fn read(&self, instance: FileInstance, offset: u64, len: u32) -> Result<Answer> {
         self.note_open_finished(instance);
-        self.files.content.read(instance, offset, len).await.map(Answer::Data)
+        self.tree.content.read(instance, offset, len).await.map(Answer::Data)
     }
 
     /// Records that the kernel has finished opening the instance, which a READ or a RELEASE proves. The kernel drops
     /// outdated pages only at the end of an open, so only from now on may a further open keep the cached pages.
     fn note_open_finished(&self, instance: FileInstance) {
         if self.uses_own_inode(instance) {
-            self.files.cache.note_opened(instance);
+            self.tree.cache.note_opened(instance);
         }
     }
 
@@ -164,11 +164,11 @@ impl Call<'_> {
         flags: OpenFlags,
         attempt: Attempt,
     ) -> Result<FileHandle> {
-        let files = self.files;
+        let files = self.tree;
         let changes_file = flags.writes() || flags.truncates();
         // A program that is being executed must not be truncated. With `O_RDONLY | O_TRUNC`, the kernel would refuse that
         // only after the file is empty (`handle_truncate`, fs/namei.c).
-        let executed = &self.context.executed;
+        let executed = &self.context.running_programs;
         let truncates_read_only = flags.truncates() && !flags.writes();
         if truncates_read_only && executed.lock().values().any(|program| *program == instance) {
             return errno(libc::ETXTBSY);
@@ -181,7 +181,7 @@ impl Call<'_> {
         let (handle, opener) = if skips_flush {
             // The thread id stands in for the process id. No other node can change the file beneath this reader, so it
             // is not worth reading `/proc` to find its process.
-            (self.new_unflushed_handle(), Opener { pid: self.request.thread, ..Opener::default() })
+            (self.new_no_flush_handle(), Opener { pid: self.request.thread, ..Opener::default() })
         } else {
             (self.new_handle(), self.opener(flags))
         };
@@ -221,7 +221,7 @@ impl Call<'_> {
     /// Clears the set-user-ID and set-group-ID bits, as the kernel would without `FUSE_HANDLE_KILLPRIV_V2`
     /// (`setattr_should_drop_suidgid`).
     async fn clear_set_id(&self, instance: FileInstance) -> Result<()> {
-        let mode = self.files.attributes.mode(instance)?;
+        let mode = self.tree.attributes.mode(instance)?;
         // Without the group's execute bit, the set-group-ID bit gives no privilege, and stays.
         let group_bit = if mode & libc::S_IXGRP == 0 { 0 } else { libc::S_ISGID };
         let cleared_mode = mode & !(libc::S_ISUID | group_bit);
@@ -229,8 +229,8 @@ impl Call<'_> {
             return Ok(());
         }
         let new = NewAttributes { mode: Some(cleared_mode), ..NewAttributes::default() };
-        self.files.attributes.set_attributes(instance, new).await?;
-        self.files.notifier.drop_attributes(instance);
+        self.tree.attributes.set_attributes(instance, new).await?;
+        self.tree.notifier.drop_attributes(instance);
         Ok(())
     }
 
@@ -239,7 +239,7 @@ impl Call<'_> {
         if self.request.uid != 0 {
             self.clear_set_id(instance).await?;
         }
-        self.files.content.empty(instance, self.request.thread).await
+        self.tree.content.empty(instance, self.request.thread).await
     }
 
     /// Handles fallocate(2).
@@ -260,7 +260,7 @@ impl Call<'_> {
         }
         let range = offset..offset.saturating_add(len);
         let grows = !mode.contains(FallocateFlags::KEEP_SIZE);
-        self.files
+        self.tree
             .content
             .allocate(instance, range, mode.intersects(zeroing), grows, self.request.thread)
             .await
@@ -268,7 +268,7 @@ impl Call<'_> {
 
     /// Answers SETATTR: first a new size, and then the mode, the owner and the modification time.
     async fn set_attributes(&self, instance: FileInstance, wanted: Attributes) -> Result<Answer> {
-        let files = self.files;
+        let files = self.tree;
         let thread = self.request.thread;
         if wanted.clears_set_id {
             self.clear_set_id(instance).await?;
@@ -332,13 +332,13 @@ impl Call<'_> {
                 _ => errno(libc::EOPNOTSUPP),
             };
         };
-        self.files.await_announced(Subject::Entry(file)).await;
+        self.tree.await_announced(Subject::Entry(file)).await;
         match self.request.operation {
             Operation::GetXattr { name, len } => {
-                Ok(Answer::Xattr(self.files.xattrs.xattr(file, name.as_bytes())?, len))
+                Ok(Answer::Xattr(self.tree.xattrs.xattr(file, name.as_bytes())?, len))
             }
             Operation::ListXattrs { len } => {
-                let mut names = self.files.xattrs.xattr_names(file)?;
+                let mut names = self.tree.xattrs.xattr_names(file)?;
                 // xattr(7): only privileged processes see these.
                 names.retain(|name| self.request.uid == 0 || !name.starts_with(b"trusted."));
                 let terminated = names.into_iter().flat_map(|name| name.into_iter().chain([0]));
@@ -359,7 +359,7 @@ impl Call<'_> {
                 } else {
                     None
                 };
-                let set = self.files.xattrs.set_xattr(file, name.as_bytes(), value, must_exist);
+                let set = self.tree.xattrs.set_xattr(file, name.as_bytes(), value, must_exist);
                 set.await.map(|()| Answer::Done)
             }
             _ => errno(libc::EINVAL),

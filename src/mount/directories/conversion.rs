@@ -1,37 +1,27 @@
 //! Turns a database back into an ordinary file when a program turns out to use it without SQLite.
 //!
-//! A name has one of three *forms*:
+//! SQLCipher takes SQLite's locks, and then writes a header that is not SQLite's. Turso takes a lock that SQLite never
+//! takes. Such programs need an ordinary file after all. So each lock or write on a database's main file is an [`Event`]
+//! for the pure state machine in `life_cycle`, and [`Call::follow_life_cycle`] carries out the [`Step`] that it demands.
 //!
-//! - An ordinary file. It is an *entry* of the *tree*, the replicated store of directories and files (`self.files`).
-//! - A database, which is replicated by its transactions and stored outside the tree (`database.files`). The entry of
-//!   the file that it began as stays in the tree, hidden *beneath* the database.
-//! - An *empty database*: an empty file that SQLite has locked, but not committed to. Only this node treats it as a
-//!   database, and the other nodes still see the file.
+//! Ordinary files are *entries* of the *tree*, the replicated store of directories and files. A database is stored
+//! outside the tree, and the file that it began as stays hidden *beneath* it. There are two kinds of conversion:
 //!
-//! Some programs look like SQLite at first, and need an ordinary file after all. SQLCipher takes SQLite's locks, and
-//! then writes a header that is not SQLite's. Turso takes a lock that SQLite never takes. So each lock or write on a
-//! main file goes through these steps:
-//!
-//! 1. [`life_cycle_event`] classifies the request for the pure state machine in [`life_cycle`].
-//! 2. The fast path of `routing` asks [`keeps_form`], which says yes for SQLite's ordinary transactions.
-//! 3. Otherwise [`Call::follow_life_cycle`] carries out the [`Step`] that the state machine demands.
-//!
-//! A [`Call`] is the FUSE request that is being handled, and is unrelated to [`life_cycle::Call`], the state machine's
-//! input, which is named `event` here. After a conversion, the handler returns ESTALE although it has succeeded. That
-//! error does not reach the program: it makes `routing` send the request to the ordinary file.
+//! - A database that has commits becomes a file on all nodes ([`Call::convert_keeping_handles`]).
+//! - An *empty database* is an empty file that SQLite has locked, but not committed to. The other nodes still see the
+//!   file, so this node only has to hand its state back to that ([`Call::revert_empty_database`]).
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::pin::pin;
 use std::time::Duration;
 
-use super::call::{Answer, Call, Result, errno};
-use super::databases::ReopenedFile;
+use super::call::{Answer, Call, Result, errno, reroute};
 use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
 use crate::nodes::table::KnownDatabase;
 use litefs_py_commit::IgnoredUsers;
-use litefs_py_commit::file_api::life_cycle::{self, DatabaseUse, FileUse, Form, Step};
+use litefs_py_commit::file_api::life_cycle::{Call as Event, DatabaseUse, FileUse, Form, Step};
 use litefs_py_commit::file_api::{Access, FileKind, Handle};
 use litefs_py_files::{Entry, FileError, FileInstance, Opener, WriteMode};
 use litefs_py_fuse::Operation;
@@ -45,41 +35,41 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The reason that is logged when a conversion is refused.
 const SHARED_USE: &str = "one program uses this file as a database, and another as an ordinary file; let one of them close it";
 
-/// Translates a request on a main file into the state machine's input. Returns `None` if it cannot change the form.
-pub(super) fn life_cycle_event(operation: &Operation<'_>) -> Option<life_cycle::Call> {
+/// Translates a request on a main file into the state machine's input. Returns `None` if it cannot cause a conversion.
+pub(super) fn life_cycle_event(operation: &Operation<'_>) -> Option<Event> {
     match operation {
         Operation::SetLock(lock) if !lock.is_flock => {
             let (kind, range) = crate::locks::kind_and_range(lock).ok()?;
-            life_cycle::Call::from_lock(kind, range)
+            Event::from_lock(kind, range)
         }
-        Operation::Write { offset, data, .. } => Some(life_cycle::Call::from_write(*offset, data)),
-        Operation::SetAttributes(wanted) if wanted.size.is_some() => Some(life_cycle::Call::Change),
-        Operation::Allocate { .. } => Some(life_cycle::Call::Change),
+        Operation::Write { offset, data, .. } => Some(Event::from_write(*offset, data)),
+        Operation::SetAttributes(wanted) if wanted.size.is_some() => Some(Event::Change),
+        Operation::Allocate { .. } => Some(Event::Change),
         _ => None,
     }
 }
 
-/// Whether it is certain, without reading the tree, that a request leaves the database's form as it is.
-pub(super) fn keeps_form(database: &KnownDatabase, operation: &Operation<'_>) -> bool {
+/// Whether it is certain, without reading the tree, that a request causes no conversion.
+pub(super) fn stays_a_database(database: &KnownDatabase, operation: &Operation<'_>) -> bool {
     let Some(event) = life_cycle_event(operation) else { return true };
-    let local_use = database.files.database_use();
+    let database_use = database.files.database_use();
     let is_empty_database = database.files.is_only_here();
     let form = if is_empty_database {
         // Only the tree knows whether programs use the file beneath, so assume the worse case, that they do.
-        Form::EmptyDatabase(FileUse::Used, local_use)
+        Form::EmptyDatabase(FileUse::Used, database_use)
     } else {
-        Form::Database(local_use)
+        Form::Database(database_use)
     };
     form.step(event) == Step::Stay
 }
 
 impl Call<'_> {
-    /// Changes the database's form if `event` demands it, with the results of [`Self::take_step`]. If other programs are
-    /// in the way, a blocking lock request (`F_SETLKW`) keeps trying until its program gets a signal.
+    /// Changes the database into a file if `event` demands it, with the results of [`Self::take_step`]. If other programs
+    /// are in the way, a blocking lock request (`F_SETLKW`) keeps trying until its program gets a signal.
     pub async fn follow_life_cycle(
         &self,
         database: &KnownDatabase,
-        event: life_cycle::Call,
+        event: Event,
     ) -> Result<Answer> {
         // The database was deleted or replaced, so there is nothing to convert.
         if !self.shared.inodes.is_current(database) {
@@ -103,65 +93,57 @@ impl Call<'_> {
         }
     }
 
-    /// Asks the state machine what `event` demands, and does that. The result is [`Answer::PassToDatabase`] if the name
-    /// stays a database, ESTALE if it has become an ordinary file, and EAGAIN if other programs are in the way.
-    async fn take_step(&self, database: &KnownDatabase, event: life_cycle::Call) -> Result<Answer> {
+    /// Asks the state machine what `event` demands, and does that. The request is then passed to the database, or rerouted
+    /// to the new file. It fails with EAGAIN if other programs are in the way.
+    async fn take_step(&self, database: &KnownDatabase, event: Event) -> Result<Answer> {
         let is_empty_database = database.files.is_only_here();
-        let local_use = database.files.database_use();
+        let database_use = database.files.database_use();
         let step = if is_empty_database {
             // This also looks up in the tree whether programs have used the file beneath meanwhile.
-            self.files.to_database.prepare_call_on_empty(&database.name, local_use, event).await?
+            self.tree.to_database.prepare_call_on_empty(&database.name, database_use, event).await?
         } else {
-            Form::Database(local_use).step(event)
+            Form::Database(database_use).step(event)
         };
         match step {
-            // `prepare_call_on_empty` has already prepared a step towards a database, and the first commit completes it.
+            // A step towards a database is prepared by now, and the first commit completes it.
             Step::Stay | Step::ToDatabase | Step::ToEmptyDatabase => Ok(Answer::PassToDatabase),
             Step::Wait | Step::Refuse => Err(FileError::refused(libc::EAGAIN, SHARED_USE)),
             Step::ToFile if is_empty_database => {
-                self.revert_empty_database(database, local_use).await
+                self.revert_empty_database(database, database_use).await?;
+                reroute()
             }
-            // `unbind` converts a database that has commits. It fails with EBUSY while a program on any node has the
-            // database open. For a lock request, that has to look like a conflicting lock.
-            Step::ToFile => match self.unbind(database).await {
-                Err(error)
-                    if event == life_cycle::Call::OtherWriteLock
-                        && error.errno() == libc::EBUSY =>
-                {
+            Step::ToFile => match self.convert_keeping_handles(database).await {
+                Ok(()) => reroute(),
+                // A program on some node has the database open. For a lock request, that has to look like a conflict.
+                Err(error) if event == Event::OtherWriteLock && error.errno() == libc::EBUSY => {
                     Err(FileError::refused(libc::EAGAIN, SHARED_USE))
                 }
-                answer => answer,
+                Err(error) => Err(error),
             },
         }
     }
 
     /// Turns an empty database back into the file beneath it, even in the middle of its first transaction. The file takes
-    /// over the locks, the journal, the handles and the pages written so far. Returns ESTALE on success.
+    /// over the locks, the journal, the handles and the pages written so far.
     async fn revert_empty_database(
         &self,
         database: &KnownDatabase,
-        local_use: DatabaseUse,
-    ) -> Result<Answer> {
-        let tree = self.files;
-        let entry = tree.entry_at(database.name.as_str().as_bytes())?;
+        database_use: DatabaseUse,
+    ) -> Result<()> {
+        let entry = self.tree.entry_at(database.name.as_str().as_bytes())?;
         let entry = entry.ok_or(FileError::Errno(libc::ESTALE))?;
-
-        // Move the locks first, because a locked file cannot become a database again meanwhile. A conversion to a
-        // database locks the whole file, so wait until none is under way.
-        tree.to_file.await_conversion(&database.name).await?;
-        for lock in database.files.main_locks() {
-            tree.locks.adopt(entry.id, lock).await?;
-        }
+        // The locks come first, because a locked file cannot become a database again meanwhile.
+        self.take_over_locks(database, &entry).await?;
 
         // Save the journal, and remove the database from its name, whoever has it open. Its main file stays readable.
         let is_in_transaction =
-            local_use == DatabaseUse::Locked && database.files.exists(FileKind::Journal);
+            database_use == DatabaseUse::Locked && database.files.exists(FileKind::Journal);
         let journal = if is_in_transaction {
             Some(read_chunk(database, FileKind::Journal, 0)?)
         } else {
             None
         };
-        let is_discarded = tree.to_file.discard_empty(&database.name, IgnoredUsers::Anybody);
+        let is_discarded = self.tree.to_file.discard_empty(&database.name, IgnoredUsers::Anybody);
         if !is_discarded {
             return Err(FileError::refused(
                 libc::EAGAIN,
@@ -172,22 +154,37 @@ impl Call<'_> {
             self.take_over_journal(database, &entry, &journal).await?;
         }
 
-        // Open the file under the database's handles, copy the pages into it, and send all further requests there.
-        let _binding_guard = self.context.binding.lock().await;
-        let ReopenedFile { instance, handles } = self.reopen_as_file(database, &entry)?;
+        // The mutex keeps other requests from giving the inode to a database while it passes to the file.
+        let _binding_guard = self.context.binding_lock.lock().await;
+        let file = self.reopen_as_file(database, &entry)?;
         if is_in_transaction {
-            // The header on page 1 reveals the other program, but a large transaction writes other pages before that.
-            let mut offset = 0;
-            loop {
-                let pages = read_chunk(database, FileKind::Database, offset)?;
-                if pages.is_empty() {
-                    break;
-                }
-                self.write_at(instance, offset, &pages).await?;
-                offset += pages.len() as u64;
-            }
+            self.take_over_pages(database, file.instance).await?;
         }
-        self.redirect_to_file(database, ReopenedFile { instance, handles }).await
+        self.redirect_to_file(database, file).await
+    }
+
+    /// Gives the locks on the database's main file to the ordinary file `main`.
+    async fn take_over_locks(&self, database: &KnownDatabase, main: &Entry) -> Result<()> {
+        // A conversion in the other direction locks the whole file, so wait until none is under way.
+        self.tree.to_file.await_conversion(&database.name).await?;
+        for lock in database.files.main_locks() {
+            self.tree.locks.adopt(main.id, lock).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies the pages of the unfinished transaction into the file. There can be some, because a large transaction writes
+    /// other pages before the header that reveals the program.
+    async fn take_over_pages(&self, database: &KnownDatabase, file: FileInstance) -> Result<()> {
+        let mut offset = 0;
+        loop {
+            let pages = read_chunk(database, FileKind::Database, offset)?;
+            if pages.is_empty() {
+                return Ok(());
+            }
+            self.write_at(file, offset, &pages).await?;
+            offset += pages.len() as u64;
+        }
     }
 
     /// Creates an ordinary `-journal` file with these `bytes` beside the file `main`, and redirects the inode and the
@@ -208,7 +205,7 @@ impl Call<'_> {
             Opener { pid: crate::process::of_thread(self.request.thread), ..Opener::default() };
         let handles = database.files.handles_of(FileKind::Journal);
         for handle in &handles {
-            self.files.content.open(instance, handle.0, Access::Write, opener)?;
+            self.tree.content.open(instance, handle.0, Access::Write, opener)?;
         }
         self.write_at(instance, 0, bytes).await?;
         // The kernel keeps using the inode of the database's journal, so make that an alias of the new file.
@@ -226,7 +223,7 @@ impl Call<'_> {
 
     async fn write_at(&self, instance: FileInstance, offset: u64, bytes: &[u8]) -> Result<()> {
         let thread = self.request.thread;
-        self.files.content.write(instance, offset, bytes, WriteMode::AtOffset, thread).await
+        self.tree.content.write(instance, offset, bytes, WriteMode::AtOffset, thread).await
     }
 }
 

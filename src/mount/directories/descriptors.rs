@@ -8,7 +8,7 @@
 //!
 //! - [`Descriptors::scan`] reads all descriptors of one process, and remembers those that may be directories of the
 //!   mount. It is needed at the first request of a process, and again after the process has opened a directory.
-//! - [`Descriptors::survey`] runs for each request. It reads only the remembered descriptors of the process and its
+//! - [`Descriptors::known_locks`] runs for each request. It reads only the remembered descriptors of the process and its
 //!   ancestors, which are usually none, and says which of these processes need a scan.
 //!
 //! `/proc` shows nothing of the processes outside the daemon's PID namespace, not even their locks (`locks_show`,
@@ -161,6 +161,7 @@ impl Descriptors {
 
     /// Returns the locks that a thread works under. It reads the present state of the descriptors that earlier scans
     /// have found, but scans no process.
+    // RENAME survey -> known_locks
     pub fn survey(&self, thread: u32) -> LockSurvey {
         let mut survey = LockSurvey::default();
         let remembered = self.walk_ancestors(thread, &mut survey);

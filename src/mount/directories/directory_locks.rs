@@ -3,7 +3,7 @@
 //! With `flock DIR command` on two machines, both kernels grant the lock, and both commands would write. So before a
 //! process finds a name, takes another lock or changes anything, its node takes the same lock in the cluster:
 //!
-//! 1. The module `routing` asks [`DirectoryLocks::has_all_of`]. That looks in `/proc` ([`Descriptors`]) for the locks
+//! 1. The module `routing` asks [`DirectoryLocks::has_needed_locks`]. That looks in `/proc` ([`Descriptors`]) for the locks
 //!    that the process *works under*, which are those that it or one of its ancestors holds.
 //! 2. If the node lacks one of them, [`DirectoryLocks::acquire_for`] takes it in the cluster's replicated lock table
 //!    (`files.locks`). If another node keeps the lock for too long, the program's call fails.
@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::descriptors::{Descriptors, ObservedLock};
-use super::routing::may_write;
+use super::operations::may_write;
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_base::procfs::{Descriptor, Flock};
 use litefs_py_files::{FileError, FileInstance, Files, Holder, LockRequest, Locker, file_of_inode};
@@ -134,7 +134,7 @@ impl DirectoryLocks {
 
     /// Whether the node certainly has all locks of directories that this request needs. This is the quick check: it is
     /// false whenever the answer needs a slow search of `/proc`. It also marks the locks that it checks as in use.
-    pub fn has_all_of(&self, request: &Request<'_>) -> bool {
+    pub fn has_needed_locks(&self, request: &Request<'_>) -> bool {
         let is_taken = |lock| self.note_use_and_find_missing(lock).is_none();
         if request.thread == OUTSIDE_NAMESPACE {
             // This warns the operator, once.
@@ -279,6 +279,7 @@ impl DirectoryLocks {
 }
 
 /// Returns the error for a call whose directory is locked by another node.
+// RENAME refusal -> locked_elsewhere_error
 fn refusal(thread: u32) -> FileError {
     let why = if thread == OUTSIDE_NAMESPACE {
         "the program may have a flock on a directory that another node has locked, and is outside this node's PID \

@@ -1,7 +1,7 @@
 //! Answers OPENDIR, READDIR, READDIRPLUS and RELEASEDIR.
 //!
 //! A directory's names come from two places. Subdirectories and ordinary files are the entries of the *tree*, a
-//! replicated store (`files`). Databases are stored separately, and each is listed as several files (*parts*): the main
+//! replicated store. Databases are stored separately, and each is listed as several files (*parts*): the main
 //! file and its *companions* `-journal`, `-wal`, `-shm` and the generated `-pos`. [`TreeDirectory`] combines both as the
 //! source for [`crate::listings`], which keeps the state and the offsets of each open listing.
 
@@ -10,7 +10,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::sync::Arc;
 
 use super::call::{Answer, Call, Result};
-use super::databases::shows_wal;
+use super::companions::shows_wal;
 use crate::listings::{END, ListingEntry, ListingSource};
 use crate::nodes::inodes::{GENERATION, Inode, number_of};
 use crate::nodes::names::{Part, Special};
@@ -156,7 +156,7 @@ impl Call<'_> {
         let listing = self.shared.listings.close(handle);
         // A long listing is kept in a file, which `rewind` deletes. That blocks, so it runs on another thread.
         if listing.lock().has_file() {
-            self.files.listing_pool.start(move || listing.lock().rewind());
+            self.tree.listing_pool.start(move || listing.lock().rewind());
         }
         Answer::Done
     }
@@ -174,13 +174,13 @@ impl Call<'_> {
             END => return Ok(Vec::new()),
             // Before a change returns to its program, its node announces it to the others. A new listing waits until
             // this node has applied the announced changes of this directory, so that it shows them.
-            0 => self.files.await_announced(Subject::Listing(directory)).await,
+            0 => self.tree.await_announced(Subject::Listing(directory)).await,
             _ => {}
         }
         let listing = self.shared.listings.for_handle(handle);
         let source = TreeDirectory { id: directory, shared: Arc::clone(&self.context.shared) };
         // Reading blocks, so it runs on another thread. The FUSE workers are needed for commits.
-        self.files
+        self.tree
             .listing_pool
             .try_run(move || listing.lock().read(&source, offset, len, len_of))
             .await
@@ -219,13 +219,13 @@ impl Call<'_> {
             return Ok(Answer::Data(Vec::new()));
         }
         // The tree's revision is read before the attributes, so that a change in between is noticed.
-        let revision = self.files.revision();
+        let revision = self.tree.revision();
         let mut answer = DirectoryListing::new(len);
         let names: Vec<_> = entries.iter().map(|(entry, _)| entry.name.as_bytes()).collect();
         // There is one `Option` for each name. If the tree cannot be read now, there are none, and all names are listed
         // without attributes.
         let mut tree_entries =
-            self.files.names.entries_named(directory, &names).unwrap_or_default().into_iter();
+            self.tree.names.entries_named(directory, &names).unwrap_or_default().into_iter();
         for (listed, next_offset) in &entries {
             // The name may stand for another file since it was listed, or only for the tombstone that a database leaves
             // in the tree while it is being deleted.

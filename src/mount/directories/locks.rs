@@ -1,6 +1,6 @@
 //! Answers `fcntl` locks on ordinary files, and `flock` on ordinary files and databases.
 //!
-//! These locks hold for the whole cluster, because they are kept in a replicated table (`self.files.locks`). A [`Locker`]
+//! These locks hold for the whole cluster, because they are kept in a replicated table (`self.tree.locks`). A [`Locker`]
 //! there is one owner of locks on one file. A request that waits for a lock ends when its program gets a signal
 //! ([`Interrupts`]). SQLite's first lock on an ordinary file is also the moment at which that file becomes a database.
 //!
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::call::{Answer, Call, Result, is_unflushed};
+use super::call::{Answer, Call, Result, needs_no_flush};
 use crate::locks::{kind_of, type_of};
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::life_cycle;
@@ -44,10 +44,10 @@ impl Call<'_> {
     /// Whether an owner other than `requester` has a lock on the same file through an unflushed handle. Its program may
     /// have closed the file already.
     fn has_unflushed_rival(&self, requester: Locker) -> bool {
-        self.files.locks.has_lock(|locker, holder| {
+        self.tree.locks.has_lock(|locker, holder| {
             locker.file == requester.file
                 && *locker != requester
-                && holder.handle.is_some_and(is_unflushed)
+                && holder.handle.is_some_and(needs_no_flush)
         })
     }
 
@@ -56,16 +56,16 @@ impl Call<'_> {
         let (locker, range, kind) = decode_lock(file, lock)?;
         let awaits_release = self.has_unflushed_rival(locker);
         let deadline = Instant::now() + RELEASE_TIMEOUT;
-        let mut conflict = self.files.locks.conflict(locker, range, kind)?;
+        let mut conflict = self.tree.locks.conflict(locker, range, kind)?;
         while conflict.is_some() && awaits_release && Instant::now() < deadline {
             tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
-            conflict = self.files.locks.conflict(locker, range, kind)?;
+            conflict = self.tree.locks.conflict(locker, range, kind)?;
         }
         let (range, kind, pid) = match conflict {
             Some(held) => (held.range, held.kind, held.pid),
             None => (range, LockKind::Unlock, 0),
         };
-        Ok(Answer::Locked { start: range.start, end: range.end, kind: type_of(kind), pid })
+        Ok(Answer::LockStatus { start: range.start, end: range.end, kind: type_of(kind), pid })
     }
 
     /// Answers a lock request on an ordinary file. If the file is or becomes a database, the result is
@@ -81,7 +81,7 @@ impl Call<'_> {
                 thread: self.request.thread,
                 handle: lock.handle.0,
             };
-            match self.files.to_database.turn_into_database(instance, caller).await {
+            match self.tree.to_database.turn_into_database(instance, caller).await {
                 // The file stays an ordinary one.
                 Ok(None) => {}
                 Ok(Some(name)) => return Err(FileError::IsDatabase(name)),
@@ -98,7 +98,7 @@ impl Call<'_> {
         // request.
         if kind != LockKind::Unlock
             && !lock.is_flock
-            && let Some(name) = self.files.to_database.database_of(instance.file)?
+            && let Some(name) = self.tree.to_database.database_of(instance.file)?
         {
             self.unlock_owner(instance.file, lock.owner).await?;
             return Err(FileError::IsDatabase(name));
@@ -111,7 +111,7 @@ impl Call<'_> {
         let (locker, range, kind) = decode_lock(file, lock)?;
         let thread = self.request.thread;
         if kind == LockKind::Unlock {
-            self.files.locks.unlock_range(locker, range, thread).await?;
+            self.tree.locks.unlock_range(locker, range, thread).await?;
             return Ok(Answer::Done);
         }
         let awaits_release = lock.is_flock || self.has_unflushed_rival(locker);
@@ -133,23 +133,23 @@ impl Call<'_> {
             holder,
             range,
             kind,
-            // The kernel's request numbers rise, so they give the order of the waiting requests.
             waits: lock.wait,
+            // The kernel's request numbers rise, so they give the order of the waiting requests.
             number: self.request.number(),
             thread,
         };
-        self.files.locks.lock(request, give_up).await.map(|()| Answer::Done)
+        self.tree.locks.lock(request, give_up).await.map(|()| Answer::Done)
     }
 
     /// Releases the `fcntl` locks of a process that has closed the file.
     pub async fn unlock_owner(&self, file: FileId, owner: LockOwner) -> Result<()> {
         let locker = Locker { file, is_flock: false, owner: owner.0.cast_signed() };
-        self.files.locks.unlock(|other, _| *other == locker, self.request.thread).await
+        self.tree.locks.unlock(|other, _| *other == locker, self.request.thread).await
     }
 
     /// Releases the locks of a handle that the last process has closed.
     pub async fn unlock_handle(&self, handle: FileHandle) -> Result<()> {
-        self.files
+        self.tree
             .locks
             .unlock(|_, holder| holder.handle == Some(handle.0), self.request.thread)
             .await

@@ -9,10 +9,13 @@
 //! - [`names`], [`content`], [`listing`] and [`locks`] have the handlers for the entries of the tree.
 //! - [`databases`] makes a database behave like a file, and [`conversion`] turns it back into one. SQLite's own
 //!   operations are passed on to [`SharedState::answer`](crate::shared::SharedState::answer).
+//! - [`companions`] handles the files beside a database, and [`binding`] keeps inodes valid across a conversion.
 //! - [`directory_locks`] makes `flock` on a directory hold for the whole cluster, with what [`descriptors`] finds in
 //!   `/proc`.
 
+mod binding;
 mod call;
+mod companions;
 mod content;
 mod conversion;
 mod databases;
@@ -21,7 +24,9 @@ mod directory_locks;
 mod listing;
 mod locks;
 mod names;
+mod operations;
 mod routing;
 
 pub(super) use call::TreeContext;
 pub(super) use content::is_unsupported_xattr;
+pub(super) use operations::changes_name;

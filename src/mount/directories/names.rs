@@ -1,7 +1,7 @@
 //! Answers the requests about the names in a directory: lookup, create, mkdir, symlink, link, unlink, rmdir and rename.
 //!
 //! The module `routing` calls these handlers. Directories and ordinary files are the *entries* of the *tree*, a replicated
-//! store (`self.files`), and a [`FileInstance`] is one open version of an entry. A name may also be a database, which is
+//! store (`self.tree`), and a [`FileInstance`] is one open version of an entry. A name may also be a database, which is
 //! stored outside the tree, or the *companion* of one (`-journal`, `-wal`, `-shm` or `-pos`). A request about those is
 //! mostly passed on to the handlers for databases ([`Answer::PassToDatabase`]).
 //!
@@ -22,8 +22,8 @@ use std::sync::atomic::Ordering;
 use rustix::fs::RenameFlags;
 
 use super::call::{Answer, Call, Result, directory_of, errno};
+use super::companions::path_of;
 use super::content::Attempt;
-use super::databases::path_of;
 use crate::nodes::inodes::instance_of;
 use crate::nodes::names::{BadName, Part, Special, database_of_super_journal};
 use crate::process;
@@ -83,17 +83,16 @@ impl Call<'_> {
             // The handlers for databases also serve the generated files.
             return Ok(Answer::PassToDatabase);
         }
-        self.files.await_announced(Subject::Name(directory, name.as_bytes())).await;
+        self.tree.await_announced(Subject::Name(directory, name.as_bytes())).await;
         // `revision` identifies the state of the tree that was searched. The time for which the kernel may cache the
         // result depends on whether that is still current.
-        let (mut found, mut revision) =
-            self.files.names.look_up(directory, name.as_bytes()).await?;
+        let (mut found, mut revision) = self.tree.names.look_up(directory, name.as_bytes()).await?;
         // A change of a file with hard links is announced under only one of its names, so wait for the file itself.
         if let Found::Entry(entry) = &found
             && entry.hard_links > 0
         {
-            self.files.await_announced(Subject::Entry(entry.id)).await;
-            (found, revision) = self.files.names.look_up(directory, name.as_bytes()).await?;
+            self.tree.await_announced(Subject::Entry(entry.id)).await;
+            (found, revision) = self.tree.names.look_up(directory, name.as_bytes()).await?;
         }
         match found {
             // `bind` chooses the inode of the database's main file, if it has none yet.
@@ -107,7 +106,7 @@ impl Call<'_> {
                 Ok(Answer::Entry(attributes, times))
             }
             Found::Nothing => {
-                match self.files.cache.absence_time(directory, name.as_bytes(), revision) {
+                match self.tree.cache.absence_time(directory, name.as_bytes(), revision) {
                     Some(time) => Ok(Answer::Absent(time)),
                     None => errno(libc::ENOENT),
                 }
@@ -120,12 +119,12 @@ impl Call<'_> {
         match self.request.operation {
             Operation::Make { name, mode, target } => {
                 if let Found::Companion(database, _) =
-                    self.files.names.find(directory, name.as_bytes())?
+                    self.tree.names.find(directory, name.as_bytes())?
                 {
                     self.turn_into_file_if_closed(&database).await?;
                 }
                 let (instance, attributes) = self.make(directory, name, mode, target).await?;
-                Ok(Answer::Entry(attributes, self.files.cache.allow_caching_new(instance)))
+                Ok(Answer::Entry(attributes, self.tree.cache.allow_caching_new(instance)))
             }
             Operation::Create { name, flags, mode } => {
                 self.create(directory, name, flags, mode).await
@@ -148,11 +147,11 @@ impl Call<'_> {
         check_not_reserved(directory, name)?;
         // A database is not in the tree, and cannot have hard links.
         let instance = instance_of(self.context.resolve(file)).ok_or_else(Links::no_link)?;
-        if let Found::Companion(database, _) = self.files.names.find(directory, name.as_bytes())? {
+        if let Found::Companion(database, _) = self.tree.names.find(directory, name.as_bytes())? {
             self.turn_into_file_if_closed(&database).await?;
         }
         let new_name = (directory, name.as_bytes());
-        self.files.links.link(instance, new_name, self.id(), self.request.thread).await?;
+        self.tree.links.link(instance, new_name, self.id(), self.request.thread).await?;
         // The kernel expects the inode that it named in the request (`fuse_link`).
         let attributes = FileAttr { node: file, ..self.attributes(instance)? };
         Ok(Answer::Entry(attributes, CacheTimes::default()))
@@ -169,7 +168,7 @@ impl Call<'_> {
         let handle = self.new_handle();
         let opener = self.opener(flags);
         let instance = self
-            .files
+            .tree
             .creator
             .make_unnamed(directory, permissions, (handle.0, opener), self.id())
             .await?;
@@ -186,7 +185,7 @@ impl Call<'_> {
         target: &OsStr,
     ) -> Result<(FileInstance, FileAttr)> {
         let new = self.new_entry(directory, name, mode, target)?;
-        self.instance_and_attributes(self.files.names.make(directory, name.as_bytes(), new).await?)
+        self.instance_and_attributes(self.tree.names.make(directory, name.as_bytes(), new).await?)
     }
 
     /// Checks the name and the kind of a new entry, and describes the entry with the caller as its owner.
@@ -219,7 +218,7 @@ impl Call<'_> {
 
         // The companion of an open database is SQLite's, and the handlers for databases create it.
         if let Found::Companion(database_name, suffix) =
-            self.files.names.find(directory, name.as_bytes())?
+            self.tree.names.find(directory, name.as_bytes())?
         {
             let was_converted = self.turn_into_file_if_closed(&database_name).await?;
             if !was_converted {
@@ -234,7 +233,7 @@ impl Call<'_> {
         }
         // SQLite uses a super-journal to commit to several databases at once, which cannot be replicated atomically.
         if let Some(database) = name.to_str().and_then(database_of_super_journal)
-            && let Found::Database(_) = self.files.names.find(directory, database.as_bytes())?
+            && let Found::Database(_) = self.tree.names.find(directory, database.as_bytes())?
         {
             return Err(FileError::refused(libc::EPERM, BadName::SuperJournal.to_string()));
         }
@@ -247,7 +246,7 @@ impl Call<'_> {
         let opener = self.opener(flags);
         if flags.writes()
             && let Some(instance) = self
-                .files
+                .tree
                 .creator
                 .create_ahead(
                     (directory, name.as_bytes()),
@@ -267,7 +266,7 @@ impl Call<'_> {
                 made => break made?,
             }
             // Another node has created the name first, and without `O_EXCL` the program has to get that file.
-            let (found, _revision) = self.files.names.look_up(directory, name.as_bytes()).await?;
+            let (found, _revision) = self.tree.names.look_up(directory, name.as_bytes()).await?;
             match found {
                 // The name is gone again, so try to create it anew.
                 Found::Nothing => {}
@@ -279,12 +278,8 @@ impl Call<'_> {
                 _ => return self.retry_open(),
             }
         };
-        match self.files.content.open(
-            instance,
-            handle.0,
-            Access::writing_if(flags.writes()),
-            opener,
-        ) {
+        match self.tree.content.open(instance, handle.0, Access::writing_if(flags.writes()), opener)
+        {
             // SQLite on another node has already made a database of the new file.
             Err(FileError::IsDatabase(_)) => self.retry_open(),
             opened => opened.map(|()| Answer::Created(attributes, handle)),
@@ -302,7 +297,7 @@ impl Call<'_> {
         let groups = [groups_of(thread), vec![gid]].concat();
         // `number` tells the open versions of a file apart, and a directory has only one.
         let directory =
-            self.files.attributes.stat(FileInstance { file: entry.parent, number: 0 })?;
+            self.tree.attributes.stat(FileInstance { file: entry.parent, number: 0 })?;
         if !may_open(entry.permissions, directory.entry.permissions, (uid, &groups), flags) {
             return errno(libc::EACCES);
         }
@@ -313,9 +308,9 @@ impl Call<'_> {
 
     async fn unlink(&self, directory: FileId, name: &OsStr) -> Result<Answer> {
         self.check_removal(directory, name)?;
-        match self.files.names.find(directory, name.as_bytes())? {
+        match self.tree.names.find(directory, name.as_bytes())? {
             Found::Companion(database, suffix) => self.unlink_companion(&database, suffix).await,
-            Found::Database(database) => self.answer_removal(self.delete(&database).await),
+            Found::Database(database) => self.answer_removal(self.delete_database(&database).await),
             Found::Entry(_) | Found::Nothing => {
                 self.remove(directory, name, ExpectedKind::File).await
             }
@@ -329,7 +324,7 @@ impl Call<'_> {
         expected: ExpectedKind,
     ) -> Result<Answer> {
         check_not_reserved(directory, name)?;
-        self.answer_removal(self.files.names.remove(directory, name.as_bytes(), expected).await)
+        self.answer_removal(self.tree.names.remove(directory, name.as_bytes(), expected).await)
     }
 
     async fn rename(
@@ -356,12 +351,12 @@ impl Call<'_> {
         let source = (from_directory, from_name.as_bytes());
         let destination = (to_directory, to_name.as_bytes());
         let caller = (thread, process::of_thread(thread));
-        self.answer_removal(self.files.names.rename(source, destination, mode, caller).await)
+        self.answer_removal(self.tree.names.rename(source, destination, mode, caller).await)
     }
 
     /// Refuses to let a user remove or rename what another user has in the root directory.
     fn check_removal(&self, directory: FileId, name: &OsStr) -> Result<()> {
-        self.files.attributes.check_removal((directory, name.as_bytes()), self.request.uid)
+        self.tree.attributes.check_removal((directory, name.as_bytes()), self.request.uid)
     }
 
     /// Answers a removal or a rename, and treats ENOENT as a success if the request was resent. The kernel had found the

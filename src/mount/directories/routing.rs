@@ -1,61 +1,38 @@
 //! Decides whether a request is about a database or about the tree, calls its handler, and sends the answer.
 //!
 //! The *tree* is the replicated store of directories and ordinary files, and an *instance* is one open version of such a
-//! file, with its own inode. Databases are stored outside the tree, and have their own handlers (`self.shared.answer`).
-//!
-//! A file can become a database and the reverse, while the kernel keeps using the same inode. So
-//! [`TreeContext::resolve`] first finds out what a request's inode stands for at the moment. A file's inode may be
-//! *bound* to the database that the file has become, and a database's inode may be an *alias* of the file that the
-//! database has become.
+//! file. Databases are stored outside the tree, and have their own handlers (`self.shared`). A file can become a database
+//! and the reverse, while the kernel keeps using the same inode. So [`TreeContext::resolve`] first maps the inode in the
+//! request to the one that it stands for at the moment, which is called `inode` here.
 //!
 //! A request takes one of two paths:
 //!
 //! - If [`TreeContext::database_only_inode`] finds that the tree is not involved, the FUSE worker calls the handlers for
 //!   databases at once. This is the fast path for SQLite's transactions.
-//! - Any other request runs as an async task in [`TreeContext::answer`], because it may wait for the cluster.
+//! - Any other request runs as an async task in [`TreeContext::route_and_reply`], because it may wait for the cluster.
 //!
 //! The kernel grants a `flock` on a directory without asking the daemon. So both paths also make sure that the node has
 //! taken the caller's locks on directories in the cluster (`directory_locks`), before the caller relies on them.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::Arc;
 
-use super::call::{Answer, Call, Result, TreeContext, is_unflushed};
+use super::call::{Answer, Call, Result, TreeContext, needs_no_flush};
 use super::content::is_about_xattrs;
-use super::conversion::keeps_form;
+use super::conversion::stays_a_database;
+use super::operations::{changes_metadata, changes_name, relies_on_locks};
 use crate::lock_caches::key_of;
-use crate::nodes::caching::{DIRECTORY_TTL, NO_CACHING};
-use crate::nodes::inodes::{GENERATION, Inode, instance_of, node_of};
+use crate::nodes::caching::{DIRECTORY_TTL, ZERO_TTL};
+use crate::nodes::inodes::{GENERATION, Inode, instance_of};
 use crate::nodes::names::Part;
+use crate::nodes::table::KnownDatabase;
 use litefs_py_files::{FileError, on_behalf_of};
-use litefs_py_fuse::{Errno, FileHandle, FopenFlags, INodeNo, Opened, Operation, Reply, Request};
+use litefs_py_fuse::{
+    Errno, FileHandle, FopenFlags, INodeNo, Lock, Opened, Operation, Reply, Request,
+};
 
 impl TreeContext {
-    /// Returns the inode that `node` stands for at the moment: that of an entry of the tree, or of a file of a database.
-    pub(super) fn resolve(&self, node: INodeNo) -> INodeNo {
-        let node = match self.aliases.read().get(&node) {
-            Some(instance) => node_of(*instance),
-            None => node,
-        };
-        // The file behind an alias may have become a database again. `slot` is the number of that database.
-        match self.shared.inodes.bindings.slot_of(node) {
-            Some(slot) => Inode::Part { slot, part: Part::Database }.number().unwrap_or(node),
-            None => node,
-        }
-    }
-
-    /// Handles the tree's share of FORGET. Returns the inode that the caller has to pass on to the table of databases,
-    /// which counts the kernel's references to each database.
-    pub fn forget(&self, node: INodeNo) -> INodeNo {
-        if let Some(instance) = instance_of(node) {
-            self.files.open_files.forget(instance);
-        }
-        // The references to an alias were counted for the database that the inode was made for, and those to a bound
-        // inode for the database that it is bound to.
-        let was_alias = self.aliases.write().remove(&node).is_some();
-        if was_alias { node } else { self.resolve(node) }
-    }
-
     /// If the request does not involve the tree, returns the resolved inode with which the handlers for databases can
     /// answer it at once. That is true of all requests that SQLite makes in a transaction.
     pub fn database_only_inode(&self, request: &Request<'_>) -> Option<INodeNo> {
@@ -65,61 +42,67 @@ impl TreeContext {
         if is_about_lock_cache && !is_about_xattrs(&request.operation) {
             return Some(request.node);
         }
-        let node = self.resolve(request.node);
-        let is_in_tree = instance_of(node).is_some();
+        let inode = self.resolve(request.node);
+        let is_in_tree = instance_of(inode).is_some();
         if is_in_tree {
             return None;
         }
-        // The database, if the request is about its main file. A write or a lock there may show that the program is not
-        // SQLite, and then turns the database into an ordinary file. `keeps_form` says that this request does not.
-        let database_of_main_file = || match Inode::from_number(node) {
-            Some(Inode::Part { slot, part: Part::Database }) => self.shared.inodes.by_slot(slot),
-            _ => None,
-        };
         let is_database_only = match &request.operation {
             Operation::Read { .. }
             | Operation::GetAttributes
             | Operation::GetLock(_)
             | Operation::Sync { .. }
             | Operation::Flush { .. } => true,
-            Operation::Write { .. } => database_of_main_file()
-                .is_none_or(|database| keeps_form(&database, &request.operation)),
+            // A write or a lock may show that the program is not SQLite, and then turns the database into a file.
+            Operation::Write { .. } => self
+                .database_of_main_file(inode)
+                .is_none_or(|database| stays_a_database(&database, &request.operation)),
             // A `flock` is kept in the tree's lock table, even on a database.
             Operation::SetLock(lock) if lock.is_flock => false,
-            Operation::SetLock(lock) => {
-                let lacks_directory_locks =
-                    lock.kind != libc::F_UNLCK && !self.directory_locks.has_all_of(request);
-                !lacks_directory_locks
-                    && database_of_main_file().is_none_or(|database| {
-                        // Otherwise the slow path has to bind the database first, or to refuse an outdated inode.
-                        let uses_bound_inode = database.main_inode.get() == Some(&request.node);
-                        uses_bound_inode && keeps_form(&database, &request.operation)
-                    })
-            }
+            Operation::SetLock(lock) => self.can_lock_on_fast_path(inode, request, lock),
             // The close of a handle with a `flock` has to release that in the tree's lock table.
             Operation::Release { handle, .. } => {
-                !self.files.locks.has_lock(|_, holder| holder.handle == Some(handle.0))
+                !self.tree.locks.has_lock(|_, holder| holder.handle == Some(handle.0))
             }
             _ => false,
         };
-        is_database_only.then_some(node)
+        is_database_only.then_some(inode)
+    }
+
+    /// Whether an `fcntl` lock on a file of a database needs no preparation.
+    fn can_lock_on_fast_path(&self, inode: INodeNo, request: &Request<'_>, lock: &Lock) -> bool {
+        if lock.kind != libc::F_UNLCK && !self.directory_locks.has_needed_locks(request) {
+            return false;
+        }
+        let Some(database) = self.database_of_main_file(inode) else { return true };
+        // The kernel must use one inode for a main file. The slow path chooses that inode, and refuses any other.
+        let uses_main_inode = database.main_inode.get() == Some(&request.node);
+        uses_main_inode && stays_a_database(&database, &request.operation)
+    }
+
+    /// Returns the database whose main file this is, if any.
+    fn database_of_main_file(&self, inode: INodeNo) -> Option<Arc<KnownDatabase>> {
+        match Inode::from_number(inode) {
+            Some(Inode::Part { slot, part: Part::Database }) => self.shared.inodes.by_slot(slot),
+            _ => None,
+        }
     }
 
     /// Handles a request and replies to it.
-    pub async fn answer(&self, request: &Request<'_>, reply: Reply) {
-        let call = Call { context: self, shared: &self.shared, files: &self.files, request };
-        let mut node = self.resolve(request.node);
+    pub async fn route_and_reply(&self, request: &Request<'_>, reply: Reply) {
+        let call = Call { context: self, shared: &self.shared, tree: &self.tree, request };
+        let mut inode = self.resolve(request.node);
         loop {
             // With `on_behalf_of`, a wait for the cluster ends if the calling thread is killed.
-            match on_behalf_of(request.thread, call.run_under_locks(node)).await {
-                Ok(answer) => return self.send_answer(answer, node, request, reply),
+            match on_behalf_of(request.thread, call.run_under_locks(inode)).await {
+                Ok(answer) => return self.send_answer(answer, inode, request, reply),
                 // The file has become a database meanwhile, or the database a file, so the request is routed again.
-                Err(_) if self.resolve(request.node) != node => node = self.resolve(request.node),
+                Err(_) if self.resolve(request.node) != inode => inode = self.resolve(request.node),
                 // This daemon is handing the mount over. The request stays unanswered, and the kernel resends it to the
                 // next daemon.
                 Err(_) if reply.is_left() => return,
                 Err(error) => {
-                    self.log(node, request, &error);
+                    self.log(inode, request, &error);
                     return reply.error(Errno::from_i32(error.errno()));
                 }
             }
@@ -127,22 +110,22 @@ impl TreeContext {
     }
 
     /// Logs why a request was refused, unless the error is an ordinary one such as ENOENT.
-    fn log(&self, node: INodeNo, request: &Request<'_>, error: &FileError) {
+    fn log(&self, inode: INodeNo, request: &Request<'_>, error: &FileError) {
         if !matches!(error, FileError::Errno(_) | FileError::IsDatabase(_)) {
-            let (operation, name_in_request) = request.operation.describe();
+            let (operation, changed_name) = request.operation.describe();
             let stat =
-                instance_of(node).and_then(|instance| self.files.attributes.stat(instance).ok());
+                instance_of(inode).and_then(|instance| self.tree.attributes.stat(instance).ok());
             let name_of_inode = stat.map_or_default(|stat| stat.entry.name);
-            let name = name_in_request.unwrap_or(OsStr::from_bytes(&name_of_inode));
+            let name = changed_name.unwrap_or(OsStr::from_bytes(&name_of_inode));
             self.shared.refusals.log(operation, &name, error);
         }
     }
 
     /// Sends an answer to the kernel, or passes the request on to the handlers for databases.
-    fn send_answer(&self, answer: Answer, node: INodeNo, request: &Request<'_>, reply: Reply) {
+    fn send_answer(&self, answer: Answer, inode: INodeNo, request: &Request<'_>, reply: Reply) {
         // A bit of the handle says that the kernel need not send FLUSH for it.
         let opened = |handle: FileHandle, mut flags: FopenFlags| {
-            if is_unflushed(handle.0) {
+            if needs_no_flush(handle.0) {
                 flags = flags.union(FopenFlags::FOPEN_NOFLUSH);
             }
             Opened::new(handle, flags)
@@ -154,7 +137,7 @@ impl TreeContext {
             Answer::Offset(offset) => reply.offset(offset),
             Answer::Attributes(attributes) => {
                 reply.attr(
-                    if node == INodeNo::ROOT { &DIRECTORY_TTL } else { &NO_CACHING },
+                    if inode == INodeNo::ROOT { &DIRECTORY_TTL } else { &ZERO_TTL },
                     &attributes,
                 );
             }
@@ -171,15 +154,15 @@ impl TreeContext {
             }
             Answer::Created(attributes, handle) => {
                 reply.created(
-                    &NO_CACHING,
+                    &ZERO_TTL,
                     &attributes,
                     GENERATION,
                     &opened(handle, FopenFlags::empty()),
                 );
             }
-            Answer::Locked { start, end, kind, pid } => reply.locked(start, end, kind, pid),
+            Answer::LockStatus { start, end, kind, pid } => reply.locked(start, end, kind, pid),
             // The second argument is a path that replaces the name in the request.
-            Answer::PassToDatabase => self.shared.answer(node, None, request, reply),
+            Answer::PassToDatabase => self.shared.answer(inode, None, request, reply),
             Answer::PassToDatabaseAt(path) => {
                 self.shared.answer(INodeNo::ROOT, Some(OsStr::from_bytes(&path)), request, reply);
             }
@@ -189,25 +172,25 @@ impl TreeContext {
 
 impl Call<'_> {
     /// Runs the call after the node has taken the caller's locks of directories in the cluster.
-    async fn run_under_locks(&self, node: INodeNo) -> Result<Answer> {
+    async fn run_under_locks(&self, inode: INodeNo) -> Result<Answer> {
         let Request { operation, thread, .. } = self.request;
         let directory_locks = &self.context.directory_locks;
-        if relies_on_locks(operation) && !directory_locks.has_all_of(self.request) {
+        if relies_on_locks(operation) && !directory_locks.has_needed_locks(self.request) {
             Box::pin(directory_locks.acquire_for(self.request)).await?;
         }
-        if is_change(operation) {
-            // A node that is cut off for too long loses its locks to other nodes. `with_lost_lock_check` makes the change fail
+        if changes_metadata(operation) {
+            // A node that is cut off for too long loses its locks to other nodes. The change then has to fail
             // if the caller held one of those.
-            return Box::pin(self.files.locks.with_lost_lock_check(*thread, self.run(node))).await;
+            return Box::pin(self.tree.locks.with_lost_lock_check(*thread, self.run(inode))).await;
         }
-        self.run(node).await
+        self.run(inode).await
     }
 
-    /// Calls the handler for the resolved inode `node`. The large futures are boxed, so that a lookup or a read
+    /// Calls the handler for the resolved `inode`. The large futures are boxed, so that a lookup or a read
     /// allocates little.
-    async fn run(&self, node: INodeNo) -> Result<Answer> {
-        let Some(instance) = instance_of(node) else {
-            return Box::pin(self.on_database(Inode::from_number(node))).await;
+    async fn run(&self, inode: INodeNo) -> Result<Answer> {
+        let Some(instance) = instance_of(inode) else {
+            return Box::pin(self.on_database(Inode::from_number(inode))).await;
         };
         // The arms for requests about names and listings use the inode as a directory.
         let directory = instance.file;
@@ -215,7 +198,7 @@ impl Call<'_> {
             Operation::Lookup { name } => self.lookup(directory, name).await,
             Operation::GetAttributes => self.get_attributes(instance).await,
             Operation::Read { offset, len, .. } => self.read(instance, offset, len).await,
-            Operation::ReadLink => self.files.names.read_link(instance.file).map(Answer::Data),
+            Operation::ReadLink => self.tree.names.read_link(instance.file).map(Answer::Data),
             Operation::OpenDirectory => Ok(self.open_directory(directory)),
             Operation::ReleaseDirectory { handle } => Ok(self.close_directory(handle)),
             Operation::ReadDirectory { handle, offset, len, is_plus: true } => {
@@ -235,53 +218,11 @@ impl Call<'_> {
             }
             _ => Box::pin(self.on_content(instance)).await,
         };
-        // The file has become a database. Bind that to this inode, and return the error all the same: `answer` then
-        // sees that the inode resolves differently, and runs the request again for the database.
+        // The file has become a database. `bind` makes this inode resolve to that, so `route_and_reply` runs the request
+        // again when it gets the error.
         if let Err(FileError::IsDatabase(name)) = &answer {
             self.bind(name, Some(instance)).await?;
         }
         answer
-    }
-}
-
-/// Whether the request adds, removes or renames a name in a directory.
-fn changes_name(operation: &Operation<'_>) -> bool {
-    let (_, changed_name) = operation.describe();
-    changed_name.is_some()
-}
-
-/// Whether the request may change names or attributes. Such a request fails if its caller has lost a lock. Writes are
-/// not included, because they are checked later: those to an ordinary file when they are replicated, and those to a
-/// database when their transaction commits.
-pub fn is_change(operation: &Operation<'_>) -> bool {
-    match operation {
-        Operation::Open { flags } => flags.truncates(),
-        Operation::SetAttributes(_)
-        | Operation::SetXattr { .. }
-        | Operation::CreateUnnamed { .. } => true,
-        _ => changes_name(operation),
-    }
-}
-
-/// Whether the caller relies on its locks of directories, because it looks for the newest state or changes something.
-pub fn relies_on_locks(operation: &Operation<'_>) -> bool {
-    match operation {
-        Operation::Lookup { .. }
-        | Operation::Open { .. }
-        | Operation::OpenDirectory
-        | Operation::Allocate { .. } => true,
-        // The pages of a mapping are written back by the kernel, and not by the program that holds the locks.
-        Operation::Write { is_mapped, .. } => !is_mapped,
-        Operation::SetLock(asked) => asked.kind != libc::F_UNLCK,
-        _ => is_change(operation),
-    }
-}
-
-/// Whether the request changes something, or takes a lock in order to.
-pub fn may_write(operation: &Operation<'_>) -> bool {
-    match operation {
-        Operation::Allocate { .. } | Operation::Write { .. } => true,
-        Operation::SetLock(asked) => asked.kind == libc::F_WRLCK,
-        _ => is_change(operation),
     }
 }

@@ -3,16 +3,16 @@
 //! A directory or an ordinary file has its attributes in its *entry* in the *tree*, the replicated store of names and
 //! files ([`entry_attributes`]). The files of a database get their sizes from the database, and their owner and mode from
 //! the tree's entry at the database's path. If there is no such entry, and for the generated files `.primary` and
-//! `.lag`, the owner and the mode come from the settings ([`Ownership`]).
+//! `.lag`, the owner and the mode come from the settings ([`DefaultAttributes`]).
 //!
 //! A [`FileAttr`] has two inode numbers. `node` is the one by which the kernel refers to the file, and `ino` is the one
 //! that programs see in `st_ino`. They differ for the tree: each open version of a file (a [`FileInstance`]) is a
-//! separate inode for the kernel ([`node_of`]), but programs see one number for all versions ([`number_of`]).
+//! separate inode for the kernel ([`kernel_inode_of`]), but programs see one number for all versions ([`st_ino_of`]).
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use crate::nodes::inodes::{Inode, instance_of, node_of, number_of};
+use crate::nodes::inodes::{Inode, instance_of, kernel_inode_of, number_of};
 use crate::nodes::names::{Part, Special};
 use crate::nodes::special;
 use crate::nodes::table::{InodeTable, KnownDatabase};
@@ -31,6 +31,7 @@ const READ_BITS: u16 = 0o444;
 /// An owner and a mode, from which the attributes of files are built. The mount has one with the values from the
 /// settings, as the default. The kernel enforces the permissions (`default_permissions`).
 #[derive(Debug, Clone, Copy)]
+// RENAME Ownership -> DefaultAttributes
 pub(crate) struct Ownership {
     pub(crate) owner: u32,
     pub(crate) group: u32,
@@ -51,7 +52,7 @@ pub(crate) fn entry_attributes(instance: FileInstance, stat: &Stat) -> FileAttr 
     let entry = &stat.entry;
     let ownership = Ownership::from_permissions(stat.entry.permissions);
     FileAttr {
-        node: node_of(instance),
+        node: kernel_inode_of(instance),
         kind: FileType::from_mode(entry.permissions.mode).unwrap_or(FileType::RegularFile),
         ctime: time(entry.ctime_ns),
         nlink: stat.links,

@@ -27,7 +27,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 use std::{io, thread};
 
-use crate::nodes::inodes::{Inode, node_of};
+use crate::nodes::inodes::{Inode, kernel_inode_of};
 use crate::nodes::names::Part;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::ports::KernelCache;
@@ -39,11 +39,11 @@ pub(crate) const DIRECTORY_TTL: Duration = Duration::from_secs(1);
 
 /// The cache time for the names and attributes of files that other processes or this daemon may change at any time.
 /// Reads from the page cache do not ask for attributes, so they stay fast.
-pub(crate) const NO_CACHING: Duration = Duration::ZERO;
+pub(crate) const ZERO_TTL: Duration = Duration::ZERO;
 
 /// The flags for a file that is never cached and has no locks, so that it needs no FLUSH. They serve the generated
 /// files, and the journal too.
-pub(crate) const GENERATED_FILE: FopenFlags =
+pub(crate) const UNCACHED_NO_FLUSH: FopenFlags =
     FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_NOFLUSH);
 
 /// The flags with which a file is opened, except for a shm in passthrough.
@@ -58,7 +58,7 @@ pub(crate) fn open_flags(part: Part) -> FopenFlags {
                 | FopenFlags::FOPEN_PARALLEL_DIRECT_WRITES
                 | FopenFlags::FOPEN_NOFLUSH
         }
-        Part::Journal | Part::Position => GENERATED_FILE,
+        Part::Journal | Part::Position => UNCACHED_NO_FLUSH,
     }
 }
 
@@ -192,6 +192,7 @@ impl KernelCache for DatabaseCache {
 }
 
 /// Logs a failed notification, unless the mount has ended and has no cache any more.
+// RENAME report -> log_failed_notification
 pub(crate) fn report(error: &io::Error) {
     let ended = matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOTCONN | libc::EPERM));
     if !ended {
@@ -218,13 +219,15 @@ impl FileCache {
 
 impl Kernel for FileCache {
     fn drop_attributes(&self, instance: FileInstance) {
-        self.notifier.drop_attributes(node_of(instance)).unwrap_or_else(|error| report(&error));
+        self.notifier
+            .drop_attributes(kernel_inode_of(instance))
+            .unwrap_or_else(|error| report(&error));
     }
 
     /// Drops the cached pages of a file, whose new size is `size` if that is given. The kernel writes a changed page
     /// back before it drops it (`fuse_launder_folio`).
     fn drop_cache(&self, instance: FileInstance, size: Option<u64>) {
-        let node = node_of(instance);
+        let node = kernel_inode_of(instance);
         // The kernel appends at the size that it knows, so tell it the new one first.
         let grown = size.map_or(Ok(()), |size| self.notifier.grow(node, size));
         // A length of 0 means "to the end of the file".

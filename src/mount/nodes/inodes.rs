@@ -5,12 +5,12 @@
 //! | 1 to 3 | The root directory, and the generated files `.primary` and `.lag` |
 //! | From 16 | The files of databases, with eight numbers for each database ([`Inode`]) |
 //! | From 2^61 | The shared memory in which the native library caches locks ([`LOCK_CACHES`]) |
-//! | From 2^62 | Directories and ordinary files, which are the entries of the replicated *tree* ([`node_of`]) |
+//! | From 2^62 | Directories and ordinary files, which are the entries of the replicated *tree* ([`kernel_inode_of`]) |
 //!
 //! The number of a database's file is made of the kind of file (its *part*) and of the database's *slot*. The crate
 //! `commit` gives a new slot to each *incarnation* of a name, which lasts from the creation of a database to its deletion.
 //! A journal that is deleted and created again keeps its number. The WAL has two numbers, as
-//! [`KnownDatabase::wal_number`](crate::nodes::table::KnownDatabase::wal_number) explains.
+//! [`KnownDatabase::idle_wal_inode`](crate::nodes::table::KnownDatabase::idle_wal_inode) explains.
 //!
 //! # Rules
 //!
@@ -80,11 +80,11 @@ pub(crate) const LOCK_CACHES: std::ops::Range<u64> = 1 << 61..IN_TREE;
 
 /// Returns the kernel's number for an *instance*, which is one open version of an entry of the tree. Each version has its
 /// own inode, so that readers of different versions do not share a page cache.
-pub(crate) fn node_of(instance: FileInstance) -> INodeNo {
+pub(crate) fn kernel_inode_of(instance: FileInstance) -> INodeNo {
     INodeNo(IN_TREE | instance.file.cast_unsigned() << u16::BITS | u64::from(instance.number))
 }
 
-/// The reverse of [`node_of`]. Returns `None` if the inode does not belong to the tree.
+/// The reverse of [`kernel_inode_of`]. Returns `None` if the inode does not belong to the tree.
 pub(crate) fn instance_of(node: INodeNo) -> Option<FileInstance> {
     if node == INodeNo::ROOT {
         return Some(FileInstance { file: ROOT, number: 0 });
@@ -94,6 +94,7 @@ pub(crate) fn instance_of(node: INodeNo) -> Option<FileInstance> {
 }
 
 /// Returns the inode number that programs see in `st_ino` and in listings. It is the same for all versions of a file.
+// RENAME number_of -> st_ino_of
 pub(crate) fn number_of(file: FileId) -> INodeNo {
     INodeNo(inode_of(file))
 }

@@ -36,6 +36,7 @@ impl Part {
     }
 
     /// Returns the kind under which the crate `commit` stores this file, or `None` for `-pos`, which the mount generates.
+    // RENAME file -> stored_kind
     pub(crate) fn file(self) -> Option<FileKind> {
         match self {
             Part::Database => Some(FileKind::Database),
@@ -115,7 +116,7 @@ pub(crate) fn parse(name: &OsStr) -> Result<Name, BadName> {
 }
 
 /// If `name` is that of a super-journal, returns the name of its database. SQLite names a super-journal
-/// `"%s-mj%06X9%02X"` (`vdbeCommit` in vdbeaux.c). That gives nine hexadecimal digits, of which the seventh is a 9.
+/// `"%s-mj%06X9%02X"` (`vdbeCommit` in vdbeaux.c). That gives nine hexadecimal digits. Any nine are accepted here.
 pub(crate) fn database_of_super_journal(name: &str) -> Option<&str> {
     let (database, digits) = name.rsplit_once("-mj")?;
     (digits.len() == 9 && digits.bytes().all(|b| b.is_ascii_hexdigit())).then_some(database)

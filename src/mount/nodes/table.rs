@@ -4,7 +4,8 @@
 //! number from which a database's inode numbers are derived. Each *incarnation* of a name, from the creation of a
 //! database to its deletion, has a new slot. So a deleted database that is still open can be in the table beside its
 //! successor. The *tree* is the replicated store of directories and ordinary files. Its entry at a database's path has
-//! that database's owner and mode.
+//! that database's owner and mode. A database that began as an ordinary file is *bound* to that file's inode, which the
+//! kernel keeps using ([`Bindings`]).
 //!
 //! The kernel counts how often it was given an inode, and returns that count with FORGET. A database leaves the table
 //! when the kernel holds none of its inodes, no program has it open, and it was deleted or replaced.
@@ -50,6 +51,7 @@ struct ObservedPosition {
 /// One incarnation of a database, as the kernel knows it.
 pub(crate) struct KnownDatabase {
     /// The database's files, as the crate `commit` stores them.
+    // RENAME files -> storage
     pub(crate) files: Arc<dyn DatabaseFiles>,
     pub(crate) name: DatabaseName,
     pub(crate) slot: u64,
@@ -101,7 +103,7 @@ impl KnownDatabase {
     /// SQLite as root calls fchown(2) when it opens the WAL (`robustFchown`, `os_unix.c`), which needs the same lock.
     /// With only one inode, a new reader would be blocked by that COMMIT. Both inodes show the same bytes, because the
     /// WAL is never cached.
-    pub(crate) fn wal_number(&self) -> Option<INodeNo> {
+    pub(crate) fn idle_wal_inode(&self) -> Option<INodeNo> {
         let first = Inode::Part { slot: self.slot, part: Part::Wal }.number()?;
         let in_use = self.wal_in_use.load(Ordering::Acquire);
         if in_use == first.0 { inodes::second_wal(self.slot) } else { Some(first) }
@@ -155,7 +157,8 @@ pub(crate) enum CachedPages {
 pub(crate) struct InodeTable {
     /// All databases of this node.
     pub(crate) databases: Arc<dyn Databases>,
-    /// The tree.
+    /// The directories and ordinary files.
+    // RENAME files -> tree
     pub(crate) files: Arc<Files>,
     pub(crate) bindings: Bindings,
     /// The table itself: the databases that the mount has state for, by their slots.
