@@ -1,4 +1,4 @@
-//! Answers reads, writes, syncs and truncations of the files of a database, and of the generated text files.
+//! Answers the requests about the content and the size of the files of a database, and of the generated text files.
 //!
 //! [`SharedState::answer`] calls these handlers. They translate each request into a call of the *write path* (crate
 //! `commit`), which stores and replicates the databases, and which decides when a write or a truncation is answered. If
@@ -109,23 +109,24 @@ impl SharedState {
         };
         // The kernel keeps an inode locked until its write is answered, which for a commit can take long. So the WAL has
         // two inode numbers, and while one is marked as being written, a program that looks the WAL up gets the other.
-        let wal_database = (kind == FileKind::Wal).then(|| database.clone());
-        if let Some(database) = &wal_database {
+        let marked_wal = (kind == FileKind::Wal).then(|| database.clone());
+        if let Some(database) = &marked_wal {
             database.wal_write_begins(inode);
         }
         // A write to the main file is in the kernel's page cache already. If it is refused, those bytes have to be
         // dropped from the cache.
-        let cache_owner = (kind == FileKind::Database).then(|| (self.clone(), database.clone()));
+        let cache_to_repair =
+            (kind == FileKind::Database).then(|| (self.clone(), database.clone()));
         let len = data.len() as u64;
         let on_result = move |result: Result<u32, file_api::Errno>| {
-            if let Some(database) = wal_database {
+            if let Some(database) = marked_wal {
                 database.wal_write_ended();
             }
             match result {
                 Ok(written) => reply.written(written),
                 Err(error) => {
                     let refuse = move || reply.error(Errno::from_i32(error.0));
-                    match cache_owner
+                    match cache_to_repair
                         .and_then(|(shared, database)| shared.inodes.cache_of(&database))
                     {
                         Some(cache) => cache.drop_refused(offset, len, refuse),

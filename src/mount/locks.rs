@@ -51,10 +51,10 @@ impl SharedState {
             Ok(converted) => converted,
             Err(error) => return reply.error(error),
         };
-        // This project's client library, which programs may load into SQLite, sends `F_GETLK` for `LOCK_CACHE_REQUEST_BYTE` as a
-        // message. It asks for a *lock cache*: a small file that the library and the daemon both map, so that locks can
-        // be kept between transactions without requests. Mapping it needs FUSE passthrough. `add` answers with the
-        // file's key.
+        // This project's client library, which programs may load into SQLite, sends `F_GETLK` for
+        // `LOCK_CACHE_REQUEST_BYTE` as a message. It asks for a *lock cache*: a small file that the library and the
+        // daemon both map, so that locks can be kept between transactions without requests. Mapping it needs FUSE
+        // passthrough. `add` answers with the file's key.
         if request.file == LockFile::Shm
             && lock.start == LOCK_CACHE_REQUEST_BYTE
             && self.passthrough()

@@ -9,7 +9,8 @@
 //! SQLite in such a container would create its WAL inside the container, and its commits would reach no node. The mount
 //! recognises that by the order of SQLite's calls:
 //!
-//! 1. SQLite locks the main file. If the database is in WAL mode, the write path now counts the process as *unproven*.
+//! 1. SQLite locks the main file. If the database is in WAL mode, the write path now counts the process as *unproven*:
+//!    it has yet to show that it sees the database's directory.
 //! 2. SQLite looks for a journal and a WAL. If those lookups reach the mount, the process evidently sees the directory,
 //!    and is proven ([`note_lookup`]).
 //! 3. SQLite asks for the file's size. A process that is still unproven gets EIO ([`SharedState::get_attributes`]).
@@ -91,7 +92,8 @@ impl SharedState {
         };
         let mut attributes = self.ownership.part_attributes(&database, part, &self.inodes)?;
         if part == Part::Wal {
-            // The WAL has two inode numbers. The caller gets one that the kernel has not locked for a write in progress.
+            // The kernel locks an inode until its write is answered, which for a commit can take long. So the WAL has two
+            // inode numbers, and the caller gets the one that is not being written.
             attributes.node = database.idle_wal_inode().ok_or(Errno::EOVERFLOW)?;
             attributes.ino = attributes.node;
         }
@@ -101,8 +103,8 @@ impl SharedState {
     /// Whether a lookup finds this file.
     ///
     /// Without FUSE passthrough, the `-shm` file is found even before it exists, so that the kernel sends OPEN instead
-    /// of CREATE. The daemon has to open that file through its own mount before it answers, and during a CREATE the
-    /// kernel keeps the directory locked.
+    /// of CREATE. To share the file's pages, the daemon has to open it through its own mount before it answers. That
+    /// would deadlock during a CREATE, for which the kernel keeps the directory locked.
     fn is_visible(&self, database: &KnownDatabase, part: Part) -> bool {
         match part.file() {
             Some(kind) => {

@@ -6,7 +6,8 @@
 //! 1. The running daemon writes a [`MountRecord`] into the data directory ([`Mount::write_restart_record`]).
 //! 2. It stops serving with [`Mount::stop_serving`], or it crashes. The calls of programs then wait in the kernel.
 //! 3. The next daemon checks the descriptors against the record ([`InheritedMount::find`]).
-//! 4. It attaches its databases ([`InheritedMount::attach_databases`]), and later starts answering ([`PausedMount::serve`]).
+//! 4. It attaches its databases ([`InheritedMount::attach_databases`]), and later starts answering
+//!    ([`PausedMount::serve`]).
 //!
 //! Programs wait for at most [`WAIT_MAX`], over all attempts to start a daemon. After that the mount is not resumed.
 //!

@@ -34,11 +34,11 @@ const NAME_MAX: u32 = 255;
 pub(super) enum ShmSharing {
     /// With FUSE passthrough, the kernel maps a file in the data directory in place of the `-shm` file.
     Passthrough,
-    /// The daemon opens the shm on its own mount.
+    /// The daemon opens the `-shm` file on its own mount, and so maps the same pages of the kernel's cache.
     Mount,
 }
 
-/// The state of one mount that all request handlers share.
+/// The state of one mount that all request handlers share. Its methods are the handlers for the files of databases.
 pub(super) struct SharedState {
     /// The databases whose inodes the kernel may hold.
     pub(super) inodes: InodeTable,
@@ -50,7 +50,8 @@ pub(super) struct SharedState {
     pub(super) texts: GeneratedTexts,
     /// The directory listings that programs are reading.
     pub(super) listings: Listings,
-    /// The hidden files that this project's client library maps, in order to keep its locks without requests.
+    /// The *lock caches*: small hidden files that this project's client library and the daemon both map. With one, a
+    /// program keeps its SQLite locks between transactions, and sends no request for them.
     pub(super) lock_caches: LockCacheOffers,
     /// Logs why requests were refused, with a rate limit.
     pub(super) refusals: RefusalLog,

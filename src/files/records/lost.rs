@@ -21,8 +21,8 @@ use litefs_py_base::applications::is_within;
 /// Stores in `lost+found` the last version of each file that the `lost` records have written. `owner` owns the
 /// directories there. Returns the ids of the files that the records would have created, for [`OwnRecords::note_loss`].
 ///
-/// This concerns only records with [`Durability::WriteBehind`], whose `close` has returned without waiting for a quorum. For
-/// any other record, the open file still has the content, and saves it by itself.
+/// This concerns only records with [`Durability::WriteBehind`], whose `close` has returned without waiting for a
+/// quorum. For any other record, the open file still has the content, and saves it by itself.
 pub fn set_aside_lost(
     tables: &Tables<'_>,
     lost: &Uncommitted,

@@ -7,7 +7,8 @@
 //! 2. The block is *published* when a file first uses it. It then gets a rising number, in whose order the other nodes
 //!    fetch blocks.
 //! 3. Without a use, the row *expires*: the leader deletes it after a while, unless it is renewed. The nodes then
-//!    delete their files.
+//!    delete their files. The column `expires_ns` is no deadline: any new value restarts the leader's timer. An odd
+//!    value says that files have stopped using the block, and an even one that a writer wants it ([`super::expiry`]).
 //!
 //! Raft does not protect blocks when the voters change, so the tree has its own list of the voters, with a number that
 //! rises with each change ([`VoterTable`]). A writer notes that number in step 1, and checks it in step 2.
@@ -20,10 +21,10 @@
 //! - **New voters get the blocks first.** The voters change only when a quorum of the new voters has every published
 //!   block. Writers count the new voters from the moment at which the change is prepared. Without it, a single node
 //!   with a terabyte gets two new voters and dies, and the cluster lives on without its files.
-//! - **No upload outlasts a loan.** If one of two nodes fails, their witness lends its vote to the other, which then
-//!   works alone, and stores new blocks only on its own disk. [`VoterTable::raise_number`] runs before that vote is
-//!   returned, so such a block is either published by then, or sent again. Without it, an upload begins in the loan, is
-//!   acknowledged after it, and dies with the one node that has it.
+//! - **No upload spans the return of a witness's vote.** If one of two nodes fails, their witness lends its vote to the
+//!   other, which then works alone, and stores new blocks only on its own disk. [`VoterTable::raise_number`] runs
+//!   before that vote is returned, so such a block is either published by then, or sent again. Otherwise an upload
+//!   could begin while the vote is lent, be acknowledged afterwards, and die with the one node that has it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -126,16 +127,14 @@ impl<'a> BlockTable<'a> {
         Ok((Block { id, sha256, bytes }, existing.is_none()))
     }
 
-    /// Postpones the expiry of a block that no file uses. Any new value in `expires_ns` restarts the leader's timer.
+    /// Postpones the expiry of a block that no file uses.
     pub fn renew(&self, id: BlockId) -> Result<()> {
-        // An odd `expires_ns` says that files have stopped using the block, which may then be deleted early
-        // (`super::expiry`). Clearing the lowest bit says that somebody wants the block.
-        let expires_ns = self.transaction.replaced_stamp() & !1;
+        let even_expires_ns = self.transaction.replaced_stamp() & !1;
         let renew = "UPDATE blocks SET expires_ns = ? WHERE id = ? AND uses = 0";
-        self.transaction.run(renew, [expires_ns, id]).map(drop)
+        self.transaction.run(renew, [even_expires_ns, id]).map(drop)
     }
 
-    /// Returns how often files use a part (a piece of 64 KiB) of the block, or `None` if it has expired.
+    /// Returns how many pieces of files (64 KiB each) lie in this block, or `None` if it has expired.
     pub(super) fn uses(&self, id: BlockId) -> Result<Option<i64>> {
         self.transaction.value("SELECT uses FROM blocks WHERE id = ?", [id])
     }

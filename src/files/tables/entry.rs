@@ -49,14 +49,13 @@ impl Permissions {
 
     /// Returns the permissions of a new database in the root directory, whose file was created with these permissions.
     ///
-    /// `settings` are the owner and the mode in the node's configuration. They apply only if they open the mount to
-    /// somebody besides root, and the creator has not chosen a mode. SQLite's default is 0644
-    /// (`SQLITE_DEFAULT_FILE_PERMISSIONS`, `os_unix.c`).
-    pub(crate) fn for_new_database(self, settings: Self) -> Self {
-        let allows_others = settings.mode & 0o006 != 0;
-        let is_shared = settings.uid != 0 || settings.gid != 0 || allows_others;
+    /// The database gets the `configured` owner and mode instead, if those give somebody besides root access, and the
+    /// file still has SQLite's default mode 0644 (`SQLITE_DEFAULT_FILE_PERMISSIONS`, `os_unix.c`).
+    pub(crate) fn for_new_database(self, configured: Self) -> Self {
+        let allows_others = configured.mode & 0o006 != 0;
+        let is_shared = configured.uid != 0 || configured.gid != 0 || allows_others;
         let has_default_mode = self.mode & 0o7777 == 0o644;
-        if is_shared && has_default_mode { settings } else { self }
+        if is_shared && has_default_mode { configured } else { self }
     }
 
     /// Whether the user `uid`, who is neither root nor the directory's owner, may remove or rename an entry with these
@@ -89,8 +88,8 @@ pub struct Entry {
     ///
     /// - [`stamp_of_whole_file`] marks a version that has replaced the whole file.
     /// - [`TOMBSTONE`] marks the entry of a deleted database.
-    /// - In the entry of a database, it is the time of the last commit before the modification time was set. That
-    ///   modification time is valid only until the next commit.
+    /// - When a program sets the modification time of a database, this gets the time of the database's last commit.
+    ///   The modification time is valid until another commit follows.
     /// - In the root directory, a special value says that a program has set the owner or the mode.
     pub stamp: i64,
     /// How many further names the file has.

@@ -47,8 +47,8 @@ pub fn block_of(piece: PieceId) -> Option<(BlockId, usize)> {
         .then(|| ((piece - IN_BLOCK) >> INDEX_BITS, piece.cast_unsigned() as usize % RANGE_PIECES))
 }
 
-/// Returns the id that stands for the row which counts the piece's uses. All pieces of a block share the block's row,
-/// for which the id of the first piece stands. Any other piece has a row of its own.
+/// Returns the id under which the piece's uses are counted. All pieces of a block share one count, under the id of the
+/// first. Any other piece has its own.
 // RENAME row_of -> use_count_key
 pub fn row_of(piece: PieceId) -> PieceId {
     block_of(piece).map_or(piece, |(block, _)| in_block(block, 0))
@@ -60,12 +60,16 @@ const PATCH: PieceId = 1 << 61;
 /// The bit in the id of a patch which says that its chain begins with a hole or a piece of a block. The tree then
 /// stores only the patches, and no whole piece.
 // RENAME OUTSIDE_THE_TREE -> BASE_IS_BLOCK_OR_HOLE
-const OUTSIDE_THE_TREE: PieceId = 1 << 6;
+const OUTSIDE_THE_TREE: PieceId = 1 << WEIGHT_BITS;
+
+/// Where the unique number in the id of a patch begins.
+const PATCH_NUMBER_SHIFT: u32 = WEIGHT_BITS + 1;
 
 /// The lowest 6 bits of a patch's id are its *weight*: the size of the whole chain of patches down to the unpatched
 /// piece, in these units. Each patch adds at least one.
 const WEIGHT_BYTES: usize = 2048;
-const WEIGHT_MAX: i64 = OUTSIDE_THE_TREE - 1;
+const WEIGHT_BITS: u32 = 6;
+const WEIGHT_MAX: i64 = (1 << WEIGHT_BITS) - 1;
 
 pub fn is_patch(piece: PieceId) -> bool {
     (PATCH..IN_BLOCK).contains(&piece)
@@ -85,15 +89,15 @@ pub fn can_be_patched(base: PieceId, bytes: usize) -> bool {
     weight_with(base, bytes) <= WEIGHT_MAX
 }
 
-fn is_patch_outside_the_tree(piece: PieceId) -> bool {
+fn is_patch_on_block_or_hole(piece: PieceId) -> bool {
     is_patch(piece) && piece & OUTSIDE_THE_TREE != 0
 }
 
 /// Returns the id of a new patch of this size on `base`. `number` must be unique.
 pub fn patch_id(number: i64, base: PieceId, bytes: usize) -> PieceId {
-    let is_outside = base == HOLE || block_of(base).is_some() || is_patch_outside_the_tree(base);
+    let is_outside = base == HOLE || block_of(base).is_some() || is_patch_on_block_or_hole(base);
     let outside_bit = if is_outside { OUTSIDE_THE_TREE } else { 0 };
-    PATCH | number << 7 | outside_bit | weight_with(base, bytes).min(WEIGHT_MAX)
+    PATCH | number << PATCH_NUMBER_SHIFT | outside_bit | weight_with(base, bytes).min(WEIGHT_MAX)
 }
 
 /// Returns the indices of the pieces in one range, of a file with this many pieces.
@@ -110,7 +114,7 @@ pub fn differences<'a>(
     // Comparing whole ranges first is quicker for a large file with few changes.
     let ranges = (0..len.div_ceil(RANGE_PIECES)).map(move |range| pieces_of_range(range, len));
     ranges
-        .filter(|range| one.get(range.clone()) != other.get(range.clone()))
+        .filter(|indices| one.get(indices.clone()) != other.get(indices.clone()))
         .flatten()
         .filter(|index| one.get(*index).unwrap_or(&HOLE) != other.get(*index).unwrap_or(&HOLE))
 }
@@ -127,26 +131,32 @@ pub fn is_worth_a_block(changed: usize, pieces: usize) -> bool {
 /// - Its patches together are as large as the range, so the block is no larger than what it replaces.
 /// - Enough pieces for [`is_worth_a_block`] lie outside its *main* block, the one that has most of its pieces.
 pub fn is_loose(range: &[PieceId]) -> bool {
+    has_too_many_patch_bytes(range)
+        || is_worth_a_block(pieces_outside_main_block(range), range.len())
+}
+
+fn has_too_many_patch_bytes(range: &[PieceId]) -> bool {
     let patch_bytes = range
         .iter()
         .map(|piece| weight_of(*piece).cast_unsigned() as usize * WEIGHT_BYTES)
         .sum::<usize>();
-    if range.len() > 1 && patch_bytes >= range.len() * PIECE_BYTES as usize {
-        return true;
-    }
+    range.len() > 1 && patch_bytes >= range.len() * PIECE_BYTES as usize
+}
+
+fn pieces_outside_main_block(range: &[PieceId]) -> usize {
     let block_id = |piece: &PieceId| block_of(*piece).map(|(block, _)| block);
-    // Holes take no room, and the patches on a block or a hole were counted above, by their size.
+    // Holes take no room, and the patches on a block or a hole count only by their size.
     let counted =
-        || range.iter().filter(|piece| **piece != HOLE && !is_patch_outside_the_tree(**piece));
+        || range.iter().filter(|piece| **piece != HOLE && !is_patch_on_block_or_hole(**piece));
     // This is a shortcut for the common case that all lies in one block.
     let first_block = counted().next().and_then(block_id);
     if first_block.is_some() && counted().all(|piece| block_id(piece) == first_block) {
-        return false;
+        return 0;
     }
     let blocks = || counted().filter_map(block_id);
     let pieces_in = |block| blocks().filter(|other| *other == block).count();
     let pieces_in_main_block = blocks().map(pieces_in).max().unwrap_or(0);
-    is_worth_a_block(counted().count() - pieces_in_main_block, range.len())
+    counted().count() - pieces_in_main_block
 }
 
 /// Encodes numbers with 8 bytes each, big-endian.

@@ -142,8 +142,8 @@ impl<'a> Pieces<'a> {
         self.transaction.value("SELECT id FROM pieces WHERE sha256 = ?", [sha256])
     }
 
-    /// Stores a piece under the id from [`Self::find_or_allocate_id`], unless that id exists. It needs the bytes even for the id of
-    /// a shared piece, because that piece may have expired since.
+    /// Stores a piece under the id from [`Self::find_or_allocate_id`], unless that id exists. It needs the bytes even
+    /// for the id of a shared piece, because that piece may have expired since.
     pub(super) fn store_replayed(&self, id: PieceId, bytes: &[u8]) -> Result<()> {
         let exists = self.uses(id)?.is_some();
         if exists {

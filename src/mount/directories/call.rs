@@ -5,7 +5,8 @@
 //!
 //! Directories and ordinary files are the *entries* of the *tree*, a replicated store in the crate `files`. If another
 //! node replaces a file's content while a program here has it open, that program keeps its version. Each such version
-//! is a [`FileInstance`], with its own inode in the kernel. [`kernel_inode_of`] and [`instance_of`] convert between the two.
+//! is a [`FileInstance`], with its own inode in the kernel. [`kernel_inode_of`] and [`instance_of`] convert between the
+//! two.
 //!
 //! Databases are stored outside the tree, and have their own handlers. When SQLite begins to use an ordinary file, the
 //! file becomes a database, but the kernel keeps using the file's inode. The database is then *bound* to that inode.
@@ -21,7 +22,7 @@ use super::directory_locks::DirectoryLocks;
 use super::locks::Interrupts;
 use crate::mountpoint;
 use crate::nodes::attributes::entry_attributes;
-use crate::nodes::caching::FileCache;
+use crate::nodes::file_cache::FileCache;
 use crate::nodes::inodes::{instance_of, kernel_inode_of};
 use crate::process;
 use crate::shared::SharedState;

@@ -168,23 +168,13 @@ impl Call<'_> {
         let changes_file = flags.writes() || flags.truncates();
         // A program that is being executed must not be truncated. With `O_RDONLY | O_TRUNC`, the kernel would refuse that
         // only after the file is empty (`handle_truncate`, fs/namei.c).
-        let executed = &self.context.running_programs;
+        let programs = &self.context.running_programs;
         let truncates_read_only = flags.truncates() && !flags.writes();
-        if truncates_read_only && executed.lock().values().any(|program| *program == instance) {
+        if truncates_read_only && programs.lock().values().any(|program| *program == instance) {
             return errno(libc::ETXTBSY);
         }
 
-        // Choose the handle. For a reader, FLUSH only releases locks. So if the file has none and no other node can
-        // write it, the kernel is told to send no FLUSH, which saves each `close` a request.
-        let skips_flush =
-            !changes_file && files.content.may_skip_flush(instance.file, is_like_sqlite(flags));
-        let (handle, opener) = if skips_flush {
-            // The thread id stands in for the process id. No other node can change the file beneath this reader, so it
-            // is not worth reading `/proc` to find its process.
-            (self.new_no_flush_handle(), Opener { pid: self.request.thread, ..Opener::default() })
-        } else {
-            (self.new_handle(), self.opener(flags))
-        };
+        let (handle, opener) = self.choose_handle(instance, flags);
 
         // A writer has to start from the newest version, or it would undo another node's changes. So wait until this
         // node has applied all earlier commits. Appends and `O_TRUNC` do not depend on what the file holds.
@@ -213,9 +203,22 @@ impl Call<'_> {
             return Err(error);
         }
         if flags.executes() {
-            executed.lock().insert(handle.0, instance);
+            programs.lock().insert(handle.0, instance);
         }
         Ok(handle)
+    }
+
+    /// Returns the handle for an `open`, and its opener. For a reader, FLUSH only releases locks. So if the file has none
+    /// and no other node can write it, the kernel is told to send no FLUSH, which saves each `close` a request.
+    fn choose_handle(&self, instance: FileInstance, flags: OpenFlags) -> (FileHandle, Opener) {
+        let is_reader = !flags.writes() && !flags.truncates();
+        if is_reader && self.tree.content.may_skip_flush(instance.file, is_like_sqlite(flags)) {
+            // The thread id stands in for the process id. No other node can change the file beneath this reader, so it
+            // is not worth reading `/proc` to find its process.
+            (self.new_no_flush_handle(), Opener { pid: self.request.thread, ..Opener::default() })
+        } else {
+            (self.new_handle(), self.opener(flags))
+        }
     }
 
     /// Clears the set-user-ID and set-group-ID bits, as the kernel would without `FUSE_HANDLE_KILLPRIV_V2`

@@ -112,8 +112,8 @@ impl DirectoryLocks {
     /// Records that a call relies on this lock. Returns its locker if the node has still to take it in the cluster, and
     /// `None` if the node has it or it is on another file system.
     ///
-    /// A lock that the node has taken and then lost, as in a network partition, is not taken again. The changes of its
-    /// process fail instead.
+    /// A lock that the node has taken and then lost, as in a network partition, still counts for `has_lock`, and so is
+    /// not taken again. The changes of its process fail instead.
     fn note_use_and_find_missing(&self, lock: ObservedLock) -> Option<Locker> {
         let locker = self.locker_of(lock.flock)?;
         // The sighting is stored before the table is read. So a concurrent release either sees that a call relies on the
@@ -143,6 +143,7 @@ impl DirectoryLocks {
                 || self.assumed_locks().into_iter().all(is_taken);
         }
         let survey = self.descriptors.survey(request.thread);
+        // It lacks the processes whose descriptors were not searched yet, or cannot be read.
         let is_survey_complete = survey.unscanned.is_empty() && survey.hidden.is_empty();
         is_survey_complete && survey.locks.into_iter().all(is_taken)
     }

@@ -51,6 +51,7 @@ impl TreeDirectory {
             (Part::Journal, database.exists(FileKind::Journal)),
             (Part::Wal, copy_needs_wal),
             (Part::Database, true),
+            // The WAL is listed here unless it came before the main file.
             (Part::Wal, !copy_needs_wal && lists_wal_and_shm && database.exists(FileKind::Wal)),
             (Part::Shm, lists_wal_and_shm && database.exists(FileKind::Shm)),
             (Part::Position, is_root),
@@ -70,9 +71,14 @@ impl TreeDirectory {
                 regular_file(inode, format!("{file_name}{}", part.suffix()))
             }));
         }
-        // Two of these names may be in the tree as well, and are then listed with the tree's inode number, as `stat`
-        // shows them. A main file keeps the number of the ordinary file that it began as, and an ordinary file named
-        // `DB-pos` hides the generated one.
+        self.use_tree_inodes(&mut entries)?;
+        Ok(entries)
+    }
+
+    /// Gives the tree's inode number to those `entries` whose name is in the tree as well, as `stat` does. A main file
+    /// keeps the number of the ordinary file that it began as, and an ordinary file named `DB-pos` hides the generated
+    /// one.
+    fn use_tree_inodes(&self, entries: &mut [ListingEntry]) -> Result<()> {
         let may_be_in_tree = |entry: &&mut ListingEntry| {
             matches!(
                 Inode::from_number(entry.inode),
@@ -81,14 +87,14 @@ impl TreeDirectory {
         };
         let candidates: Vec<_> = entries.iter_mut().filter(may_be_in_tree).collect();
         let names: Vec<_> = candidates.iter().map(|entry| entry.name.as_bytes()).collect();
-        let tree_files = inodes.files.names.files_named(self.id, &names)?;
+        let tree_files = self.shared.inodes.files.names.files_named(self.id, &names)?;
         for (entry, tree_file) in candidates.into_iter().zip(tree_files) {
             if let Some((id, mode)) = tree_file {
                 entry.inode = number_of(id);
                 entry.kind = FileType::from_mode(mode).unwrap_or(entry.kind);
             }
         }
-        Ok(entries)
+        Ok(())
     }
 }
 

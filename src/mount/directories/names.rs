@@ -32,7 +32,7 @@ use litefs_py_base::procfs::groups_of;
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
     CacheTimes, EntryRequest, ExpectedKind, FileError, FileId, FileInstance, Found, Links,
-    NewEntry, Permissions, ROOT, RenameMode, Subject,
+    NewEntry, Opener, Permissions, ROOT, RenameMode, Subject,
 };
 use litefs_py_fuse::{FileAttr, FileType, INodeNo, OpenFlags, Operation, Request};
 
@@ -212,24 +212,12 @@ impl Call<'_> {
         flags: OpenFlags,
         mode: u32,
     ) -> Result<Answer> {
-        // After ESTALE the kernel retries an `open` once, and this handler has to know whether this is that retry. All
-        // threads outside the daemon's PID namespace have the id 0, so any call of theirs may be one.
+        // `retry_open` marks the thread and returns ESTALE, after which the kernel retries the `open`, but only once. All
+        // threads outside the daemon's PID namespace have the id 0, so any call of theirs may be that retry.
         let is_retry = self.take_retry_mark() || self.request.thread == 0;
 
-        // The companion of an open database is SQLite's, and the handlers for databases create it.
-        if let Found::Companion(database_name, suffix) =
-            self.tree.names.find(directory, name.as_bytes())?
-        {
-            let was_converted = self.turn_into_file_if_closed(&database_name).await?;
-            if !was_converted {
-                if let Some(database) = self.shared.inodes.find(&database_name)
-                    && suffix == Part::Journal.suffix()
-                {
-                    // The creator is shown as the journal's owner, so that it may remove it in a sticky directory.
-                    database.journal_creator.store(self.request.uid, Ordering::Relaxed);
-                }
-                return Ok(Answer::PassToDatabaseAt(path_of(&database_name, suffix)));
-            }
+        if let Some(answer) = self.prepare_companion(directory, name).await? {
+            return Ok(answer);
         }
         // SQLite uses a super-journal to commit to several databases at once, which cannot be replicated atomically.
         if let Some(database) = name.to_str().and_then(database_of_super_journal)
@@ -259,7 +247,42 @@ impl Call<'_> {
             return Ok(Answer::Created(self.attributes(instance)?, handle));
         }
 
-        // Otherwise the name is committed now.
+        self.create_and_commit(directory, name, flags, mode, opener, is_retry).await
+    }
+
+    /// Prepares a CREATE if `name` is that of a companion. A closed database first becomes an ordinary file. The companion
+    /// of an open database is SQLite's, and the returned answer lets the handlers for databases create it.
+    async fn prepare_companion(&self, directory: FileId, name: &OsStr) -> Result<Option<Answer>> {
+        let Found::Companion(database_name, suffix) =
+            self.tree.names.find(directory, name.as_bytes())?
+        else {
+            return Ok(None);
+        };
+        let was_converted = self.turn_into_file_if_closed(&database_name).await?;
+        if was_converted {
+            return Ok(None);
+        }
+        if let Some(database) = self.shared.inodes.find(&database_name)
+            && suffix == Part::Journal.suffix()
+        {
+            // The creator is shown as the journal's owner, so that it may remove it in a sticky directory.
+            database.journal_creator.store(self.request.uid, Ordering::Relaxed);
+        }
+        Ok(Some(Answer::PassToDatabaseAt(path_of(&database_name, suffix))))
+    }
+
+    /// Commits the name of a new file, and opens the file. `is_retry` says that the kernel will not retry this `open`.
+    async fn create_and_commit(
+        &self,
+        directory: FileId,
+        name: &OsStr,
+        flags: OpenFlags,
+        mode: u32,
+        opener: Opener,
+        is_retry: bool,
+    ) -> Result<Answer> {
+        let no_link_target = OsStr::new("");
+        let handle = self.new_handle();
         let (instance, attributes) = loop {
             match self.make(directory, name, mode, no_link_target).await {
                 Err(FileError::Errno(libc::EEXIST)) if !flags.is_exclusive() => {}
@@ -274,7 +297,7 @@ impl Call<'_> {
                 Found::Entry(entry) if is_retry && entry.is_file() => {
                     return self.open_instead_of_creating(entry, flags).await;
                 }
-                // After this ESTALE, the kernel looks the name up, checks its permissions and opens it.
+                // In its retry, the kernel looks the name up, checks its permissions and opens it.
                 _ => return self.retry_open(),
             }
         };

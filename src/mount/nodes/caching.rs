@@ -13,26 +13,24 @@
 //! `FUSE_WRITEBACK_CACHE` is never used, because a COMMIT would return before the daemon has seen its writes.
 //!
 //! Changes from other nodes do not go through the mount, so the kernel has to be told of them. The crate `commit` does
-//! that through a [`DatabaseCache`], and the crate `files` through the [`FileCache`] for ordinary files. A database's
+//! that through a [`DatabaseCache`], and the crate `files` through [`super::file_cache`] for ordinary files. A database's
 //! pages are invalidated before any program can reach the change, or a reader would get a stale page.
 //!
 //! Never invalidate pages on a FUSE worker, or under a lock that a reader needs. The kernel waits for pages that are
 //! being read, and the workers answer those reads, so that would deadlock.
 
 use std::ffi::OsStr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 use std::{io, thread};
 
-use crate::nodes::inodes::{Inode, kernel_inode_of};
+use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::ports::KernelCache;
-use litefs_py_files::{FileInstance, Kernel};
-use litefs_py_fuse::{Connection, FopenFlags, INodeNo, Notifier};
+use litefs_py_fuse::{FopenFlags, INodeNo, Notifier};
 
 /// How long the kernel caches the attributes of the root directory.
 pub(crate) const DIRECTORY_TTL: Duration = Duration::from_secs(1);
@@ -125,13 +123,13 @@ impl DatabaseCache {
         answer: impl FnOnce() + Send + 'static,
     ) {
         // No message is ever sent. Dropping the sender ends the receiver's wait.
-        let (invalidating, invalidated) = channel::<()>();
+        let (done_sender, done_receiver) = channel::<()>();
         let invalidate = move || {
             self.invalidate(offset, len);
-            drop(invalidating);
+            drop(done_sender);
         };
         let wait_and_answer = move || {
-            let _ = invalidated.recv_timeout(DROP_TIMEOUT);
+            let _ = done_receiver.recv_timeout(DROP_TIMEOUT);
             answer();
         };
         let invalidating_thread = thread::Builder::new().spawn(invalidate);
@@ -197,49 +195,6 @@ pub(crate) fn report(error: &io::Error) {
     let ended = matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOTCONN | libc::EPERM));
     if !ended {
         tracing::error!(%error, "the kernel refused a cache notification");
-    }
-}
-
-/// The kernel's cache of ordinary files. Each open version of a file is a [`FileInstance`], and has its own inode.
-pub(crate) struct FileCache {
-    notifier: Notifier,
-    connection: Arc<Connection>,
-    mount_point: PathBuf,
-}
-
-impl FileCache {
-    pub fn new(connection: &Arc<Connection>, mount_point: PathBuf) -> Self {
-        Self {
-            notifier: Notifier::new(connection),
-            connection: Arc::clone(connection),
-            mount_point,
-        }
-    }
-}
-
-impl Kernel for FileCache {
-    fn drop_attributes(&self, instance: FileInstance) {
-        self.notifier
-            .drop_attributes(kernel_inode_of(instance))
-            .unwrap_or_else(|error| report(&error));
-    }
-
-    /// Drops the cached pages of a file, whose new size is `size` if that is given. The kernel writes a changed page
-    /// back before it drops it (`fuse_launder_folio`).
-    fn drop_cache(&self, instance: FileInstance, size: Option<u64>) {
-        let node = kernel_inode_of(instance);
-        // The kernel appends at the size that it knows, so tell it the new one first.
-        let grown = size.map_or(Ok(()), |size| self.notifier.grow(node, size));
-        // A length of 0 means "to the end of the file".
-        let dropped = self.notifier.drop_pages(&[(node, 0, 0)]);
-        if let Err(error) = grown.and(dropped) {
-            report(&error);
-        }
-    }
-
-    /// Makes the kernel start writing back the changed pages of all mapped files.
-    fn write_back(&self) -> io::Result<()> {
-        self.connection.write_back(&self.mount_point)
     }
 }
 

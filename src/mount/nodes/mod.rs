@@ -16,6 +16,7 @@
 pub mod attributes;
 pub mod caching;
 pub mod copies;
+pub mod file_cache;
 pub mod inodes;
 pub mod names;
 pub mod shm;
