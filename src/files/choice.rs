@@ -11,20 +11,22 @@
 //! # Rules
 //!
 //! - **A late draft loses.** A draft that failed to be published, or that waited on a node that was down, loses against
-//!   any version that was made since the draft's first change. Without it, a node returns, and its old counter or its
-//!   old log lines replace what the others have acknowledged.
+//!   any version that was made since the draft's first change. Otherwise a node could return, and its old counter or
+//!   its old log lines would replace what the others have acknowledged. A draft that only emptied the file has nothing
+//!   to set aside, and is discarded.
 //! - **A change in place never overwrites unread bytes.** A draft that changes a file in place loses if a later version
-//!   has changed one of the same bytes, even to the same value. After a merge, the other node's bytes cannot be
-//!   overwritten until they were read. Without it, two nodes increment a counter in turns, each `fsync` succeeds, and
-//!   half of the changes are gone.
+//!   has changed one of the same bytes, even to the same value. After a merge, the draft keeps the other node's bytes
+//!   from being overwritten until they were read. Otherwise two nodes could increment a counter in turns, each `fsync`
+//!   would succeed, and half of the changes would be gone.
 
 /// How the programs have written the draft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WritePattern {
     /// They have opened it with `O_TRUNC`, and have written nothing.
     Emptied,
-    /// They have only appended. Appends are normally added to the end of the newest version without asking this module,
-    /// so this means that that was not possible.
+    /// They have only appended, but the bytes could not be added to the end of the newest version. Other appends never
+    /// reach this module.
+    // RENAME Appended -> FailedAppend
     Appended,
     /// They have emptied it and then written, so the content rests on no earlier version.
     Rewritten,
@@ -49,10 +51,13 @@ pub enum Newest {
     /// An earlier attempt to publish this same draft made the newest version.
     Own,
     /// Another writer made it before the draft's first change.
+    // RENAME Earlier -> BeforeFirstWrite
     Earlier,
     /// Another writer made it between the draft's first and last change.
+    // RENAME Meanwhile -> DuringWrites
     Meanwhile,
     /// Another writer made it after the draft's last change.
+    // RENAME Later -> AfterLastWrite
     Later,
 }
 
@@ -104,10 +109,12 @@ pub enum Choice {
     /// The bytes that the draft has changed are put onto the newest version.
     Merge,
     /// The draft has nothing that the newest version lacks. It is dropped, and its programs go on with that version.
+    // RENAME Yield -> Discard
     Yield,
     /// The draft goes to `lost+found`. Its programs get one error, and go on with the newest version.
     SetAsideAndGoOn,
     /// The draft goes to `lost+found`, and its programs get errors until they open the file again.
+    // RENAME SetAside -> SetAsideAndFailHandles
     SetAside,
 }
 

@@ -81,6 +81,6 @@ impl ConversionLocks {
     pub async fn release(&self, file: FileId) {
         self.0.held().release(|locker, _| *locker == locker_of(file));
         // After a failure, the next renewal of the lease releases it.
-        let _ = self.0.renew_lease().await;
+        let _ = self.0.sync_locks().await;
     }
 }

@@ -4,9 +4,9 @@
 //! file is opened afterwards. Here the file starts as a *draft*, which holds what programs on this node write until it
 //! is *published* (committed to a quorum). There are two such cases:
 //!
-//! - [`Creator::create_ahead`], in the directory of an application that runs on this node. No other node can write
-//!   there, so none can take the name. The node makes a *record*, a small description of the change, which it applies
-//!   locally at once and replicates later. So `open(O_CREAT)` needs no commit of its own.
+//! - [`Creator::create_uncommitted`], in the directory of an application that runs on this node. No other node can
+//!   write there, so none can take the name. The node makes a *record*, a small description of the change, which it
+//!   applies locally at once and replicates later. So `open(O_CREAT)` needs no commit of its own.
 //! - [`Creator::make_unnamed`], for `O_TMPFILE`. The file has no name until it is linked ([`crate::links`]).
 //!
 //! After a restart of the daemon, the kernel resends unanswered requests, so both cases first look for their result.
@@ -14,8 +14,8 @@
 //! # Rules
 //!
 //! - **A new name may wait for its content.** The record of a new file's name may stay on this node until the file's
-//!   content is published. But any sync, and any transaction of this node, commits the name too. Without that, a
-//!   program syncs the directory, and the file is lost with its machine.
+//!   content is published. But any sync, and any transaction of this node, commits the name too. Otherwise a program
+//!   could sync the directory, and still lose the file with its machine.
 
 use std::sync::Arc;
 
@@ -43,6 +43,7 @@ impl Creator {
 
     /// Creates a file in an application's directory and opens it for writing, without a commit of its own. Returns
     /// `None` if that is not possible, and the caller has to [`make`](crate::Names::make) the file.
+    // RENAME create_ahead -> create_uncommitted
     pub async fn create_ahead(
         &self,
         (parent, name): (FileId, &[u8]),
@@ -50,7 +51,7 @@ impl Creator {
         (handle, opener): (u64, Opener),
         thread: u32,
     ) -> Result<Option<FileInstance>> {
-        // The previous daemon has done the work. Commit all waiting records, so that the name is not left behind.
+        // If the previous daemon has done the work, commit all waiting records, so that the name is not left behind.
         if let Some(instance) = created_before(&self.context.open_files, new.request, handle) {
             return self.context.committer.commit_all().await.map(|()| Some(instance));
         }
@@ -60,12 +61,12 @@ impl Creator {
         if new.request.is_resent {
             return Ok(None);
         }
-        // Make the name as a record. `Later` means that it is sent only together with the next one.
+        // Make the name as a record. With `Later`, it is not sent by itself, but with the next record or sync.
         let path = join(&self.context.tree.path(parent)?, name);
-        let entries = [parent];
+        let changed_entries = [parent];
         let scope = ChangeScope {
             durability: Durability::Later,
-            ..ChangeScope::new(&entries, ChangeKind::NewName)
+            ..ChangeScope::new(&changed_entries, ChangeKind::NewName)
         };
         let make = |tables: &Tables<'_>| make_in(&self.context.tree, tables, parent, name, new);
         let entry = match self.context.recorder.record(&writer, &scope, &make).await {
@@ -74,23 +75,35 @@ impl Creator {
             Ok(None) | Err(FileError::Errno(libc::EEXIST)) => return Ok(None),
             Err(error) => return Err(error),
         };
-        // Open the file. `NewName` tells the draft that a name which is missing from the committed tree does not mean a
-        // removal.
+        // Open the file as its first instance (the kernel's inode for one version). The origin tells the draft that a
+        // name which is missing from the committed tree does not mean a removal.
         let instance = FileInstance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
         draft.state.origin = Origin::NewName;
         draft.state.users.path = path;
         self.context.open_files.insert(draft);
-        // Truncating the empty file marks the draft as changed. From then on, a close, a sync and the periodic
-        // writeback all publish it, and with it the name. If the truncation fails, nothing would, so the name is
-        // committed now. If that fails too, the handle is closed again.
-        if self.content.truncate(instance, 0, thread).await.is_err() {
-            self.context.open_files.get(instance)?.draft.lock().save_best_effort();
-            if let Err(error) = self.context.committer.commit_all().await {
-                return self.content.release(instance, handle).await.and(Err(error));
-            }
-        }
+        self.ensure_name_gets_committed(instance, handle, thread).await?;
         Ok(Some(instance))
+    }
+
+    /// Marks the new draft as changed, by truncating the empty file. From then on, a close, a sync and the periodic
+    /// writeback all publish it, and with it the name. If the truncation fails, the name is committed now. If that
+    /// fails too, the handle is closed again.
+    async fn ensure_name_gets_committed(
+        &self,
+        instance: FileInstance,
+        handle: u64,
+        thread: u32,
+    ) -> Result<()> {
+        if self.content.truncate(instance, 0, thread).await.is_ok() {
+            return Ok(());
+        }
+        self.context.open_files.get(instance)?.draft.lock().save_best_effort();
+        let committed = self.context.committer.commit_all().await;
+        if committed.is_err() {
+            self.content.release(instance, handle).await?;
+        }
+        committed
     }
 
     /// Creates and opens a file without a name (`O_TMPFILE`), which only this node has. A commit allocates its id.

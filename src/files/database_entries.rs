@@ -6,7 +6,8 @@
 //! the database hides it.
 //!
 //! A database that was imported or restored, and not created on the mount, may lack that entry and its directories.
-//! This module finds them, and makes those that are missing. Each `queue.change` commits one transaction of the tree.
+//! This module finds them, and makes those that are missing. Each `queue.submit_and_fetch` commits one change of the
+//! tree. A deleted database may leave its entry behind as a *tombstone*, which counts as absent.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use litefs_py_base::DatabaseName;
 /// How long a lookup waits until a new database has its content.
 const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the tree's regular file whose path is that of the database plus `suffix`, such as `""` or `"-wal"`.
+/// Returns the tree's regular file whose path is that of the database plus `suffix`, such as `"-wal"`.
 pub fn file_of_database(
     tables: &Tables<'_>,
     name: &DatabaseName,
@@ -31,14 +32,19 @@ pub fn file_of_database(
     tables.entries().file_at(format!("{name}{suffix}").as_bytes())
 }
 
-/// Returns the entry that a database hides. If the database was imported, or is older than the tree, this makes the
-/// entry and its directories, with the permissions `defaults`.
-pub fn entry_beneath(
+/// Returns the entry beneath a database, if it has one.
+pub fn find_main_entry(tables: &Tables<'_>, database: &DatabaseName) -> Result<Option<Entry>> {
+    file_of_database(tables, database, "")
+}
+
+/// Returns the entry beneath a database. If the database was imported, or is older than the tree, this makes the entry
+/// and its directories, with the permissions `defaults`.
+pub fn find_or_create_main_entry(
     defaults: Permissions,
     tables: &Tables<'_>,
     database: &DatabaseName,
 ) -> Result<Entry> {
-    if let Some(entry) = file_of_database(tables, database, "")? {
+    if let Some(entry) = find_main_entry(tables, database)? {
         return Ok(entry);
     }
     let (directory, name) = database.split();
@@ -65,9 +71,10 @@ impl DatabaseEntries {
     pub async fn await_first_commit(&self, name: &DatabaseName) {
         let databases = &self.context.tree.databases;
         let has_queued_first_commit = databases.find(name).is_some_and(|database| {
-            // A database has no incarnation before its first transaction is applied. If it does not show all log
-            // entries (up to `u64::MAX`), that transaction is in its queue.
-            database.state().incarnation().is_none() && !database.state().shows(u64::MAX)
+            // A database gets its incarnation (the id of this life of its name) when its first transaction is applied.
+            // If it has none, and has not applied the whole Raft log, that transaction is in its queue.
+            let last_log_index = u64::MAX;
+            database.state().incarnation().is_none() && !database.state().shows(last_log_index)
         });
         if has_queued_first_commit {
             let first_txid = 1;
@@ -77,14 +84,14 @@ impl DatabaseEntries {
 
     /// Returns the id of the database's entry, by which all nodes `flock` it. It makes the entry if there is none.
     pub async fn id_of(&self, database: &DatabaseName) -> Result<FileId> {
-        if let Some(entry) =
-            self.context.tree.read(|tables| file_of_database(tables, database, ""))?
-        {
+        if let Some(entry) = self.context.tree.read(|tables| find_main_entry(tables, database))? {
             return Ok(entry.id);
         }
         let database = database.clone();
         let defaults = self.context.tree.defaults;
-        let make = move |tables: &Tables<'_>| Ok(entry_beneath(defaults, tables, &database)?.id);
+        let make = move |tables: &Tables<'_>| {
+            Ok(find_or_create_main_entry(defaults, tables, &database)?.id)
+        };
         self.context.queue.submit_and_fetch(ChangeKind::Small, make).await
     }
 
@@ -102,17 +109,16 @@ impl DatabaseEntries {
             if tree.databases.find(&database).is_some() {
                 return Ok(None);
             }
-            // Inside an application's directory, only the node that runs the application may write.
+            // This fails in the directory of an application that another node runs, which only that node may write.
             tree.check_grant(database.as_str().as_bytes())?;
-            // A tombstone is the entry that a deleted database has left behind.
-            if let Some(deleted) =
-                file_of_database(tables, &database, "")?.filter(Entry::is_tombstone)
-            {
+            if let Some(deleted) = find_main_entry(tables, &database)?.filter(Entry::is_tombstone) {
                 tables.entries().remove(&deleted, ExpectedKind::File)?;
             }
-            let is_new = file_of_database(tables, &database, "")?.is_none();
-            let mut entry =
-                Entry { permissions, ..entry_beneath(tree.defaults, tables, &database)? };
+            let is_new = find_main_entry(tables, &database)?.is_none();
+            let mut entry = Entry {
+                permissions,
+                ..find_or_create_main_entry(tree.defaults, tables, &database)?
+            };
             tables.entries().update(&mut entry)?;
             Ok(is_new.then_some(entry.id))
         };
@@ -123,7 +129,7 @@ impl DatabaseEntries {
     pub async fn abandon_import(&self, database: &DatabaseName, id: FileId) -> Result<()> {
         let database = database.clone();
         let tree = Arc::clone(&self.context.tree);
-        let remove = move |tables: &Tables<'_>| match file_of_database(tables, &database, "")? {
+        let remove = move |tables: &Tables<'_>| match find_main_entry(tables, &database)? {
             Some(entry)
                 if entry.id == id
                     && entry.size == 0
@@ -159,6 +165,7 @@ impl DatabaseEntries {
     }
 
     /// Whether something prevents an import under this name.
+    // RENAME is_in_the_way -> is_import_blocked
     pub fn is_in_the_way(&self, database: &DatabaseName) -> Result<bool> {
         let path = database.as_str();
         // No directory on the path may be a database or a file.
@@ -174,7 +181,7 @@ impl DatabaseEntries {
         if database.is_tree() {
             return Ok(true);
         }
-        // The database may hide only an empty regular file, or a tombstone, which a deleted database has left behind.
+        // The database may hide only an empty regular file, or a tombstone.
         let Some(entry) = self.context.tree.entry_at(path.as_bytes())? else { return Ok(false) };
         let has_content = entry.size > 0 && !entry.is_tombstone();
         Ok(has_content || !entry.is_file())
@@ -191,7 +198,8 @@ mod tests {
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let name = DatabaseName::from_path("a/b/db").unwrap();
-        let [made, found] = [(); 2].map(|()| entry_beneath(FILE, &tables, &name).unwrap());
+        let [made, found] =
+            [(); 2].map(|()| find_or_create_main_entry(FILE, &tables, &name).unwrap());
         assert_eq!((made.id, made.permissions), (found.id, FILE));
         assert_eq!(tables.entries().at(b"a/b").unwrap().unwrap().permissions, DIRECTORY);
     }

@@ -8,7 +8,8 @@
 //! 2. Before a node gets a grant, [`Epochs::fence_directory`] *fences* the drafts that an earlier run has left on it:
 //!    they go to `lost+found`, and their handles never write again.
 //! 3. With the new grant, [`Epochs::begin_epoch`] frees the file locks of the earlier run, which are rows of the
-//!    *tree*, the replicated SQLite database of all ordinary files.
+//!    *tree*, the replicated SQLite database of all ordinary files. It also fences the open files whose version was
+//!    lost with that run ([`Epochs::fence_lost_versions`]). [`Epochs::fence`] fences a single file on request.
 //!
 //! [`Epochs`] also publishes drafts for the *output gate*, which holds back an application's answers to its clients
 //! until a quorum has the writes before them.
@@ -40,14 +41,19 @@ fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
     Ok(tables.entries().paths(&entry)?.iter().any(|path| is_within(path, directory.as_bytes())))
 }
 
-/// Frees the locks of all nodes on the files in `directory`. It also advances the tree's counter of ids, only so that
-/// the transaction changes the tree even if there are no locks: see [`Epochs::begin_epoch`].
+/// Frees the locks of all nodes on the files in `directory`, and outdates all transactions that are in flight.
 fn free_locks_in(tables: &Tables<'_>, directory: &str) -> Result<()> {
     for file in tables.locks().locked_files()? {
         if lies_in(tables, file, directory)? {
             tables.locks().unlock_file(file)?;
         }
     }
+    outdate_transactions_in_flight(tables)
+}
+
+/// Advances the tree's counter of ids, only so that the tree changes. A node that did not know of a new grant yet may
+/// have built a transaction on the earlier tree. The Raft log then refuses that, because its base is outdated.
+fn outdate_transactions_in_flight(tables: &Tables<'_>) -> Result<()> {
     tables.next_number().map(drop)
 }
 
@@ -111,7 +117,7 @@ impl Epochs {
             .cluster()
             .commit_pending(directory.as_bytes(), VERDICT_TIMEOUT)
             .await?;
-        // And wait for its changes of files that were answered in the same way.
+        // Wait for the changes of names and files that were acknowledged before a quorum had them.
         self.context.committer.commit_all().await
     }
 
@@ -152,9 +158,6 @@ impl Epochs {
 
     /// Prepares the directory for a new run: frees all its file locks, fences the versions that the last run has lost,
     /// and waits until the kernel caches nothing outdated.
-    ///
-    /// The transaction that frees the locks always changes the tree. A node that did not know of the new grant yet may
-    /// have built a transaction on the earlier tree. The Raft log now refuses that, because its base is outdated.
     pub async fn begin_epoch(self: &Arc<Self>, directory: &str) -> Result<()> {
         let directory = directory.to_owned();
         let begin = move |tables: &Tables<'_>| free_locks_in(tables, &directory);
@@ -171,8 +174,8 @@ impl DraftSource for Epochs {
         let pool = self.gate_pool.clone();
         let publish = move || {
             let Ok(drafts) = self.drafts_in(&directory) else { return false };
-            // If an earlier attempt has failed for any draft ("overdue"), give up without trying. That draft is left to
-            // the periodic writeback, which retries at a pace that suits its size.
+            // If an earlier attempt has failed for any draft, give up without trying. That draft is left to the
+            // periodic writeback, which retries at a pace that suits its size.
             let has_failed = |open: &Arc<OpenFile>| {
                 let state = &open.draft.lock().state;
                 state.is_unpublished() && state.stage.is_overdue()

@@ -2,11 +2,13 @@
 //!
 //! Directories and ordinary files are entries of the *tree*, an internal SQLite database. The databases of programs are
 //! replicated separately, and each *hides* the tree's entry of the same path. It also hides its *companions*, the names
-//! with the suffixes `-journal`, `-wal` and `-shm`, which the daemon serves itself. A deleted database may leave its
-//! entry behind, marked as a *tombstone*, which counts as absent.
+//! with the suffixes `-journal`, `-wal` and `-shm`, which the daemon serves itself. The virtual file `-pos` is found
+//! like a companion, but gives way to an ordinary file. A deleted database may leave its entry behind, marked as a
+//! *tombstone*, which counts as absent.
 //!
 //! The calls that look up, make, remove or rename a name use [`find_at`] or [`find_to_change`]. The methods of [`Tree`]
-//! below tell which paths belong to databases.
+//! below tell which paths belong to databases. All of them use [`Tree::database_at`], which has one side effect: it
+//! discards a database without any commit if another node has meanwhile used the name for an ordinary file.
 
 use super::error::Result;
 use super::tables::{Action, Entry, ExpectedKind, FileId, Name, Tables, join};
@@ -18,12 +20,12 @@ use litefs_py_logic::life_cycle::CONVERSION_LOCK;
 
 /// The mount shows a database's position (its transaction number and checksum) in a file with this suffix, unless an
 /// ordinary file has that name.
-pub const POSITION: &str = "-pos";
+pub const POS_SUFFIX: &str = "-pos";
 
 /// What a name stands for.
 pub enum Found {
     Database(DatabaseName),
-    /// A file that belongs to a database, whether it is there or not: the database, and the suffix.
+    /// A companion or the `-pos` of a database, whether it is there or not: the database, and the suffix.
     Companion(DatabaseName, &'static str),
     Entry(Entry),
     Nothing,
@@ -39,7 +41,7 @@ pub fn find_at(
     let live_entry = || read_entry().map(|entry| entry.filter(|entry| !entry.is_tombstone()));
     Ok(match find_database(tree, path)? {
         // An ordinary file wins over a database's `-pos` file, but not over its other companions.
-        Some(found @ Found::Companion(_, POSITION)) => {
+        Some(found @ Found::Companion(_, POS_SUFFIX)) => {
             live_entry().ok().flatten().map_or(found, Found::Entry)
         }
         Some(found) => found,
@@ -58,7 +60,7 @@ fn find_database(tree: &Tree, path: &[u8]) -> Result<Option<Found>> {
 /// Splits the path of a companion or a `-pos` file into the path of its database and the suffix.
 fn split_companion(path: &[u8]) -> Option<(&[u8], &'static str)> {
     let base = |suffix: &'static str| Some((path.strip_suffix(suffix.as_bytes())?, suffix));
-    COMPANIONS.into_iter().chain([POSITION]).find_map(base)
+    COMPANIONS.into_iter().chain([POS_SUFFIX]).find_map(base)
 }
 
 /// Like [`find_at`], for a name in the directory `parent`, inside a transaction.
@@ -82,7 +84,7 @@ pub fn find_to_change(
     match find_in(tree, tables, parent, name)? {
         // A `-pos` name is free for an ordinary file. In both cases, `find_in` has found no live entry, so any entry
         // that the tree has under this name is a tombstone.
-        Found::Nothing | Found::Companion(_, POSITION) => {
+        Found::Nothing | Found::Companion(_, POS_SUFFIX) => {
             if let Some(tombstone) = tables.entries().child(parent, name)? {
                 remove_entry(tables, &tombstone, ExpectedKind::File)?;
             }
@@ -93,7 +95,7 @@ pub fn find_to_change(
 }
 
 /// Returns the id of the entry if this is its only name, so that removing the name removes the file.
-pub fn last_name_of(entry: &Entry) -> Option<FileId> {
+pub fn file_if_last_link(entry: &Entry) -> Option<FileId> {
     (entry.hard_links == 0).then_some(entry.id)
 }
 
@@ -103,7 +105,7 @@ pub fn remove_entry(tables: &Tables<'_>, entry: &Entry, expected: ExpectedKind) 
     tables.perform(Action::Remove {
         name: Name::from_entry(entry),
         expected,
-        last_of: last_name_of(entry),
+        last_of: file_if_last_link(entry),
     })
 }
 
@@ -113,7 +115,7 @@ pub const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
 /// Whether the tree's file at the `path` of a new database has been used as an ordinary file. Until the database's
 /// first commit, the other nodes see an empty file there, and may have written it, linked it, or put a companion beside
 /// it.
-pub fn is_filled(tables: &Tables<'_>, path: &[u8]) -> Result<bool> {
+pub fn was_used_as_ordinary_file(tables: &Tables<'_>, path: &[u8]) -> Result<bool> {
     for suffix in COMPANIONS {
         if tables.entries().at(&[path, suffix.as_bytes()].concat())?.is_some() {
             return Ok(true);
@@ -158,7 +160,7 @@ impl Tree {
             return Ok(None);
         };
         let is_file_used_or_removed = |tables: &Tables<'_>| {
-            Ok(is_filled(tables, path)?
+            Ok(was_used_as_ordinary_file(tables, path)?
                 || tables.entries().file_at(path)?.is_none_or(|entry| entry.is_tombstone()))
         };
         // A database gets its incarnation with its first commit.
@@ -199,7 +201,7 @@ mod tests {
 
     #[test]
     fn only_the_last_suffix_makes_a_companion() {
-        assert_eq!(split_companion(b"a/db-wal-pos"), Some((&b"a/db-wal"[..], POSITION)));
+        assert_eq!(split_companion(b"a/db-wal-pos"), Some((&b"a/db-wal"[..], POS_SUFFIX)));
         assert_eq!(split_companion(b"db-wal/a"), None);
     }
 

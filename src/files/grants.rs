@@ -7,11 +7,12 @@
 //!
 //! # Rules
 //!
-//! - **Each change checks the grant.** Each change of the tree checks the grant in its own transaction, for all names
-//!   of a file. No link or rename gives a file names in two applications. A check that passed just before a new grant
-//!   does no harm: each epoch begins with a change of the tree ([`crate::epochs`]), so the Raft log refuses all
-//!   transactions that were built before it. A new epoch also frees the directory's file locks and write locks. Without
-//!   all this, the application's old instance still writes files, and the new one exits because its lock file is held.
+//! - **Each change checks the grant.** It does so in its own transaction, for all names of a file. Otherwise the
+//!   application's old instance could still write files. A check that passed just before a new grant does no harm: each
+//!   epoch begins with a change of the tree ([`crate::epochs`]), so the Raft log refuses all transactions that were
+//!   built before it.
+//! - **A file belongs to at most one application.** No link or rename gives it names in the directories of two. When
+//!   those run on different nodes, no node could write the file.
 
 use super::error::{FileError, Result};
 use super::tables::{Entry, FileId, Name, Tables, join};
@@ -31,7 +32,7 @@ enum Reach {
 impl Tree {
     /// Fails with EROFS if a change at `path` touches the directory of an application that this node may not write.
     /// `path` is called only if there are any applications.
-    fn check_grants<P: AsRef<[u8]>>(
+    fn check_may_write<P: AsRef<[u8]>>(
         &self,
         path: impl FnOnce() -> Result<P>,
         reach: Reach,
@@ -59,11 +60,12 @@ impl Tree {
 
     /// Fails with EROFS if `path` lies in the directory of an application that this node may not write.
     pub fn check_grant(&self, path: &[u8]) -> Result<()> {
-        self.check_grants(|| Ok(path), Reach::Entry)
+        self.check_may_write(|| Ok(path), Reach::Entry)
     }
 
     /// Like [`Self::check_grant`], for a change of an entry. The change shows under each of the entry's names, so all
     /// of them are checked. An entry that has lost its last name belongs to no application.
+    // RENAME check_grant_of -> check_grant_of_entry
     pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
         let cluster = self.databases.cluster();
         // A file can have thousands of names, which need not be read if this node may write all applications'
@@ -79,8 +81,37 @@ impl Tree {
         tables.entries().paths(&entry)?.iter().try_for_each(|path| self.check_grant(path))
     }
 
-    /// Fails with EXDEV if a file with these names would belong to two applications. When those run on different nodes,
-    /// no node could write the file.
+    /// Like [`Self::check_grant`], for a name that is made, removed or renamed.
+    pub fn check_grant_of_name(
+        &self,
+        tables: &Tables<'_>,
+        parent: FileId,
+        name: &[u8],
+    ) -> Result<()> {
+        self.check_may_write(|| Ok(join(&tables.entries().path(parent)?, name)), Reach::Subtree)
+    }
+
+    /// Returns the grant of the application in whose directory this path lies, as far as this node has applied the Raft
+    /// log.
+    pub fn grant_of(&self, path: &[u8]) -> Option<Grant> {
+        self.databases.cluster().applications().owner_of(path)?.1.grant
+    }
+
+    /// Returns the epoch of this node's grant at this path, or `None` if this node is not the sole writer there.
+    pub fn own_epoch(&self, path: &[u8]) -> Option<u64> {
+        self.databases.cluster().own_epoch(path)
+    }
+
+    /// Whether this node is the sole writer of this file, or of the entries in this directory.
+    pub fn is_sole_writer(&self, id: FileId) -> bool {
+        !self.databases.cluster().applications().is_empty()
+            && self.path(id).is_ok_and(|path| self.own_epoch(&path).is_some())
+    }
+}
+
+/// The checks that keep a file's hard links within one application.
+impl Tree {
+    /// Fails with EXDEV if a file with these names would belong to two applications.
     fn check_one_owner(&self, paths: &[Vec<u8>]) -> Result<()> {
         let applications = self.databases.cluster().applications();
         // `owner_of` returns the name and the state of the application whose directory has the path.
@@ -104,8 +135,8 @@ impl Tree {
         self.check_one_owner(&paths)
     }
 
-    /// Like [`Self::check_one_owner`], for the files whose paths change when `entry` gets the name `to`.
-    pub fn check_move(&self, tables: &Tables<'_>, entry: &Entry, to: &Name) -> Result<()> {
+    /// Like [`Self::check_one_owner`], for the files whose paths change when `entry` gets the name `new_name`.
+    pub fn check_move(&self, tables: &Tables<'_>, entry: &Entry, new_name: &Name) -> Result<()> {
         let applications = self.databases.cluster().applications();
         // It takes at least two applications, and a file with several names: the entry itself, or one below it.
         if applications.all().nth(1).is_none() || !(entry.is_directory() || entry.hard_links > 0) {
@@ -113,14 +144,14 @@ impl Tree {
         }
         let entries = tables.entries();
         let from = join(&entries.path(entry.parent)?, &entry.name);
-        let to = join(&entries.path(to.parent)?, &to.name);
-        // A file can come to belong to a further application in two ways. The destination is, or contains, that
-        // application's directory. Or the move enters that directory from outside.
-        let enters = applications.all().any(|(_, application)| {
+        let to = join(&entries.path(new_name.parent)?, &new_name.name);
+        let may_gain_an_owner = applications.all().any(|(_, application)| {
             let directory = application.options.directory.as_bytes();
-            is_within(directory, &to) || (is_within(&to, directory) && !is_within(&from, directory))
+            let becomes_or_contains_directory = is_within(directory, &to);
+            let enters_directory = is_within(&to, directory) && !is_within(&from, directory);
+            becomes_or_contains_directory || enters_directory
         });
-        if !enters {
+        if !may_gain_an_owner {
             return Ok(());
         }
         // `linked_files` are all files of the tree that have several names. Those without a name below `from` are
@@ -137,32 +168,5 @@ impl Tree {
             }
         }
         Ok(())
-    }
-
-    /// Like [`Self::check_grant`], for a name that is made, removed or renamed.
-    pub fn check_grant_of_name(
-        &self,
-        tables: &Tables<'_>,
-        parent: FileId,
-        name: &[u8],
-    ) -> Result<()> {
-        self.check_grants(|| Ok(join(&tables.entries().path(parent)?, name)), Reach::Subtree)
-    }
-
-    /// Returns the grant of the application in whose directory this path lies, as far as this node has applied the Raft
-    /// log.
-    pub fn grant_of(&self, path: &[u8]) -> Option<Grant> {
-        self.databases.cluster().applications().owner_of(path)?.1.grant
-    }
-
-    /// Returns the epoch of this node's grant at this path, or `None` if this node is not the sole writer there.
-    pub fn own_epoch(&self, path: &[u8]) -> Option<u64> {
-        self.databases.cluster().own_epoch(path)
-    }
-
-    /// Whether this node is the sole writer of this file, or of the entries in this directory.
-    pub fn is_sole_writer(&self, id: FileId) -> bool {
-        !self.databases.cluster().applications().is_empty()
-            && self.path(id).is_ok_and(|path| self.own_epoch(&path).is_some())
     }
 }

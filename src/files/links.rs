@@ -6,7 +6,7 @@
 //! committed in one transaction with the content.
 //!
 //! An *application* is a service that the cluster runs on one node at a time. Only that node has the application's
-//! *grant*, the right to write its directory. On the other nodes, both kinds of link fail there.
+//! *grant*, the right to write its directory. On the other nodes, [`find_to_change`] refuses any new name there.
 
 use std::sync::Arc;
 
@@ -21,6 +21,9 @@ use super::publish::{Cause, Publisher};
 use super::queue::ChangeKind;
 use super::records::ChangeScope;
 use super::tables::{Action, Entry, FileId, Name, Tables, join};
+
+/// How often the upload for a first name is started again.
+const UPLOAD_RETRIES_MAX: u32 = 3;
 
 /// Gives files further names.
 pub struct Links {
@@ -69,11 +72,9 @@ impl Links {
                     // This refuses a file whose names would lie in the directories of two applications.
                     tree.check_link(tables, &file, join(&tables.entries().path(parent)?, &name))?;
                     let name = Name::new(parent, &name);
-                    tables.perform(Action::Link {
-                        file: file.id,
-                        row: tables.next_number()?,
-                        name: name.clone(),
-                    })?;
+                    // Each further name is a row of its own, which needs an id.
+                    let row = tables.next_number()?;
+                    tables.perform(Action::Link { file: file.id, row, name: name.clone() })?;
                     tables.entries().existing(&name)
                 }
                 // The kernel has resent the request after a restart of the daemon, which had made the link already.
@@ -81,7 +82,8 @@ impl Links {
                 _ => Err(Errno(libc::EEXIST)),
             }
         };
-        // The recorder runs `link` on the newest tree, and replicates what it has changed.
+        // The recorder runs `link` on the newest tree. It replicates the change as a short description where that is
+        // possible, and otherwise as a transaction through the commit queue.
         self.context
             .recorder
             .change(ChangeScope::new(&[parent, instance.file], ChangeKind::NewName), link)
@@ -89,6 +91,7 @@ impl Links {
     }
 
     /// Returns the error for a kind of file that cannot have hard links.
+    // RENAME no_link -> unlinkable_kind_error
     pub fn no_link() -> FileError {
         let why = "a database, a socket or a pipe cannot have hard links; copy it, or use a symbolic link";
         FileError::refused(libc::EPERM, why)
@@ -98,7 +101,7 @@ impl Links {
     ///
     /// Most of the content is uploaded before that transaction. The transaction fails if the cluster has meanwhile
     /// deleted some of the upload as unused, or if the Raft voters have changed, because a quorum of the new ones may
-    /// lack it. The upload then starts again, up to three times.
+    /// lack it. The upload then starts again.
     async fn give_first_name(
         &self,
         open: &Arc<OpenFile>,
@@ -111,7 +114,7 @@ impl Links {
         // Another node may replace the file right after the commit. This hold keeps the committed content from being
         // deleted before the draft refers to it, at the end of this function.
         let _hold = self.context.tree.holds.take();
-        let mut retries = 0..3;
+        let mut retries = 0;
         let (entry, pieces, path) = loop {
             let upload = self.context.sender.send_ahead(open).await?;
             let unnamed = unnamed.clone();
@@ -131,8 +134,9 @@ impl Links {
             };
             match self.context.queue.change_for_caller(kind, insert).await {
                 Err(FileError::PieceGone | FileError::VotersChanged)
-                    if retries.next().is_some() =>
+                    if retries < UPLOAD_RETRIES_MAX =>
                 {
+                    retries += 1;
                     // Forget what was uploaded, so that the next round sends it again.
                     open.draft.lock().sent = SentParts::default();
                 }

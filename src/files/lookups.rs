@@ -13,8 +13,9 @@ use super::tables::{Entry, FileId, PIECE_BYTES, PieceId, ROOT, Tables, join};
 use super::tree::Tree;
 use litefs_py_base::Position;
 
-/// [`Tree::version`] does not cache a larger file, because the result has an id for each piece (64 KiB) of the content.
-const VERSION_BYTES_MAX: u64 = 64 * PIECE_BYTES;
+/// [`Tree::entry_with_pieces`] does not cache a larger file, because the result has an id for each piece (64 KiB) of
+/// the content.
+const CACHED_FILE_BYTES_MAX: u64 = 64 * PIECE_BYTES;
 
 impl Tree {
     /// Returns the cached result for `key` in the map that `select_map` picks, or runs `read` and caches its result.
@@ -33,13 +34,14 @@ impl Tree {
     }
 
     /// Returns the entry with this id, together with the ids of its pieces.
-    pub fn version(&self, id: FileId) -> Result<Option<Version>> {
+    // RENAME version -> entry_with_pieces
+    pub fn version(&self, id: FileId) -> Result<Option<EntryWithPieces>> {
         let read_if_at_most = |tables: &Tables<'_>, bytes_max| {
             let entry = tables.entries().get(id)?.filter(|entry| entry.size <= bytes_max);
             entry.map(|entry| Ok((entry, tables.entries().pieces(id)?))).transpose()
         };
-        let read_if_small = |tables: &Tables<'_>| read_if_at_most(tables, VERSION_BYTES_MAX);
-        match self.read_cached(|lookups| &mut lookups.versions, id, read_if_small)? {
+        let read_if_small = |tables: &Tables<'_>| read_if_at_most(tables, CACHED_FILE_BYTES_MAX);
+        match self.read_cached(|lookups| &mut lookups.entries_with_pieces, id, read_if_small)? {
             Some(version) => Ok(Some(version)),
             // The file is missing, or too large for the cache. Read it again, without the limit and the cache.
             None => self.read(|tables| read_if_at_most(tables, u64::MAX)),
@@ -108,13 +110,13 @@ impl Revision {
 const RESULTS_MAX: usize = 2048;
 
 /// A file's entry, and its pieces in the same version.
-pub type Version = (Entry, Vec<PieceId>);
+pub type EntryWithPieces = (Entry, Vec<PieceId>);
 
 /// The cached results, with one map for each kind of read.
 #[derive(Default)]
 pub struct CachedLookups {
     pub entries: BTreeMap<FileId, Option<Entry>>,
-    pub versions: BTreeMap<FileId, Option<Version>>,
+    pub entries_with_pieces: BTreeMap<FileId, Option<EntryWithPieces>>,
     pub children: BTreeMap<(FileId, Vec<u8>), Option<Entry>>,
     pub paths: BTreeMap<FileId, Vec<u8>>,
 }
@@ -125,9 +127,9 @@ pub struct LookupCache(Mutex<CacheState>);
 
 #[derive(Default)]
 struct CacheState {
-    /// The answers were read at this revision, or later.
+    /// The results were read at this revision, or later.
     as_of: Option<Revision>,
-    answers: CachedLookups,
+    results: CachedLookups,
 }
 
 impl LookupCache {
@@ -140,26 +142,26 @@ impl LookupCache {
         read: impl FnOnce() -> Result<V>,
     ) -> Result<V> {
         {
-            let CacheState { as_of, answers } = &mut *self.0.lock();
+            let CacheState { as_of, results } = &mut *self.0.lock();
             if *as_of != Some(now) {
                 *as_of = Some(now);
-                *answers = CachedLookups::default();
+                *results = CachedLookups::default();
             }
-            if let Some(answer) = select_map(answers).get(&key) {
-                return Ok(answer.clone());
+            if let Some(result) = select_map(results).get(&key) {
+                return Ok(result.clone());
             }
         }
-        let answer = read()?;
-        let CacheState { as_of, answers } = &mut *self.0.lock();
-        // Another thread may have moved the cache on to another revision meanwhile. This answer may be too old then.
+        let result = read()?;
+        let CacheState { as_of, results } = &mut *self.0.lock();
+        // Another thread may have moved the cache on to another revision meanwhile. This result may be too old then.
         if *as_of == Some(now) {
-            let answers = select_map(answers);
-            if answers.len() >= RESULTS_MAX {
-                answers.clear();
+            let results = select_map(results);
+            if results.len() >= RESULTS_MAX {
+                results.clear();
             }
-            answers.insert(key, answer.clone());
+            results.insert(key, result.clone());
         }
-        Ok(answer)
+        Ok(result)
     }
 }
 
@@ -169,7 +171,7 @@ mod tests {
 
     fn path(cache: &LookupCache, generation: u64, read: impl FnOnce() -> &'static str) -> Vec<u8> {
         let now = Revision::empty(generation);
-        cache.get_or_read(now, |answers| &mut answers.paths, 7, || Ok(read().into())).unwrap()
+        cache.get_or_read(now, |results| &mut results.paths, 7, || Ok(read().into())).unwrap()
     }
 
     #[test]

@@ -11,13 +11,13 @@
 //! - [`CommitQueue::submit`] reports an undecided transaction as an error. That suits the daemon's own work, which
 //!   tries again later.
 //! - [`CommitQueue::submit_and_fetch`] also fetches content from other nodes, if the closure needs it.
-//! - [`CommitQueue::change_for_caller`] also waits for the verdict, because a program needs a definite answer.
+//! - [`CommitQueue::submit_and_await_verdict`] also waits for the verdict, because a program needs a definite answer.
 //!
 //! # Rules
 //!
 //! - **Waiting occupies no thread.** No request occupies a thread while it waits for a commit. The same holds for the
-//!   waits for file locks in [`crate::locking`]. Without it, waiters use up the threads, and the release that they wait
-//!   for never runs.
+//!   waits for file locks in [`crate::locking`]. Otherwise waiters would use up the threads, and the release that they
+//!   wait for would never run.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -131,7 +131,8 @@ struct QueuedChange {
     work: Box<dyn QueuedWork>,
 }
 
-/// Puts a change at the end of the queue, or a change of locks at the front.
+/// Puts a change at the end of the queue, or a change of locks at the front. That cannot reorder the locks and unlocks
+/// of programs, because [`crate::leases`] submits those one at a time.
 fn insert(waiting: &mut VecDeque<QueuedChange>, change: QueuedChange) {
     if change.kind == ChangeKind::Locks {
         waiting.push_front(change);
@@ -209,8 +210,9 @@ impl CommitQueue {
         F: Fn(&Tables<'_>) -> Result<T> + Send + 'static,
     {
         let (answer, answered) = oneshot::channel();
-        // While this task answers a program's call, it has a check whether that program has lost a file lock. Such a
-        // program must change nothing. The check runs now, and again in the transaction, because the queue may be slow.
+        // If this task answers a program's call, a task-local variable identifies that program. It must change nothing
+        // once it has lost a file lock. That is checked now, and again in the transaction, because the queue may be
+        // slow.
         let lock_check = LockCheck::for_current_call();
         let work = move |tables: &Tables<'_>| {
             if let Some(lock_check) = &lock_check {
@@ -255,6 +257,7 @@ impl CommitQueue {
     /// It waits for the verdict, because the program takes an error to mean that nothing has changed. The kernel may
     /// keep a directory locked during that wait. So this first confirms that a quorum answers, and fails at once in an
     /// outage.
+    // RENAME change_for_caller -> submit_and_await_verdict
     pub async fn change_for_caller<T: Send + 'static>(
         &self,
         kind: ChangeKind,
@@ -264,7 +267,7 @@ impl CommitQueue {
         let wait = VerdictWait::in_directory(tree);
         let work = Arc::new(Mutex::new(work));
         let mut fetched = Vec::new();
-        let mut retries = 1..ATTEMPTS_MAX;
+        let mut refusals = 0;
         loop {
             tree.check_writable()?;
             tree.databases.cluster().confirm_quorum().await?;
@@ -273,10 +276,12 @@ impl CommitQueue {
                 Answer::Final(Ok(value)) => return Ok(value),
                 Answer::Final(Err(error)) => tree.fetch_missing(error, &mut fetched).await?,
                 Answer::Undecided(value, undecided, txid) => {
-                    if wait.is_committed(undecided, txid).await? {
+                    let is_committed = wait.await_verdict(undecided, txid).await?;
+                    if is_committed {
                         return Ok(value);
                     }
-                    if retries.next().is_none() {
+                    refusals += 1;
+                    if refusals >= ATTEMPTS_MAX {
                         let why = "the cluster has not committed the change; try again";
                         return Err(FileError::refused(libc::EIO, why));
                     }

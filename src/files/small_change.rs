@@ -18,18 +18,18 @@ use super::tables::{
 };
 use super::tree::Tree;
 
-/// A small change has at most this many changed pieces.
-const PIECES_MAX: usize = 256;
-/// A change whose pieces have up to this size is always small. A larger one must be sparse.
-const WHOLE_BYTES_MAX: usize = 256 << 10;
-/// A sparse change has at most this many bytes in all.
-const BYTES_MAX: usize = 1 << 20;
+/// A change of up to this many pieces is always small. A larger one must be sparse.
+const ALWAYS_SMALL_PIECES: usize = 4;
+/// A sparse change has at most this many pieces, and at most this many bytes in all.
+const SPARSE_PIECES_MAX: usize = 256;
+const SPARSE_BYTES_MAX: usize = 1 << 20;
 
 /// A smaller piece is stored whole, because a patch would save little.
 const PATCHED_BYTES_MIN: usize = 512;
 
 /// The new content of one piece.
 enum ChangedPiece {
+    /// The piece is a hole of a sparse file, for which nothing is stored. Its id is [`HOLE`].
     Hole,
     Whole(Bytes),
     Patch(Patch),
@@ -38,16 +38,18 @@ enum ChangedPiece {
 /// The pieces in which a draft differs from the version that it began with, each with its index.
 pub struct SmallChange(Vec<(usize, ChangedPiece)>);
 
-/// Whether the draft is sparse: programs have written at most a quarter of the pieces that they have touched, and stay
-/// within the limits of a small change. Patches then suit it better than blocks.
+/// Whether the draft is sparse: programs have written at most a quarter of the bytes of the pieces that they have
+/// touched, and stay within the limits above. Patches then suit it better than blocks. If the written ranges cannot be
+/// read, the result is false, because blocks suit any change.
 pub fn is_sparse(draft: &mut Draft) -> bool {
-    // A write either copies its piece, which makes it `LOCAL`, or is kept as an overwrite on top of the old piece.
+    // A write either copies its piece to this node's disk, which gives it the id `LOCAL`, or is kept as an overwrite on
+    // top of the old piece.
     let copied_pieces = draft.pieces.iter().filter(|id| **id == LOCAL).count();
     let touched_pieces = copied_pieces + draft.overwrites.indices().len();
     let Ok(written) = draft.written() else { return false };
     let written_bytes: u64 = written.iter().map(|range| range.end - range.start).sum();
-    touched_pieces <= PIECES_MAX
-        && written_bytes <= BYTES_MAX as u64
+    touched_pieces <= SPARSE_PIECES_MAX
+        && written_bytes <= SPARSE_BYTES_MAX as u64
         && written_bytes * 4 <= touched_pieces as u64 * PIECE_BYTES
 }
 
@@ -64,12 +66,12 @@ impl SmallChange {
         let base_at = |index: usize| base.get(index).copied().unwrap_or(HOLE);
         let replaced = differences(base, &draft.pieces).filter(|index| *index < draft.pieces.len());
         let changed: BTreeMap<_, _> = replaced
-            .take(PIECES_MAX + 1)
+            .take(SPARSE_PIECES_MAX + 1)
             .chain(draft.overwrites.indices())
             .map(|index| (index, base_at(index)))
             .collect();
-        let has_few_pieces = changed.len() * PIECE_BYTES as usize <= WHOLE_BYTES_MAX;
-        if changed.len() > PIECES_MAX || !(has_few_pieces || is_sparse(draft)) {
+        let has_few_pieces = changed.len() <= ALWAYS_SMALL_PIECES;
+        if changed.len() > SPARSE_PIECES_MAX || !(has_few_pieces || is_sparse(draft)) {
             return Ok(None);
         }
         let mut change = Self(Vec::new());
@@ -83,7 +85,7 @@ impl SmallChange {
             change.0.push((index, piece));
         }
         // A sparse change can still turn out too large, if many of its pieces could not become patches.
-        let is_small = has_few_pieces || change.bytes() <= BYTES_MAX;
+        let is_small = has_few_pieces || change.bytes() <= SPARSE_BYTES_MAX;
         Ok(is_small.then_some(change))
     }
 
@@ -122,7 +124,8 @@ impl SmallChange {
                     NewPiece::Whole { id: *id, bytes: bytes.clone() }
                 }
                 ChangedPiece::Patch(patch) => {
-                    // The id of a patch encodes facts about the piece that it is based on, which is the present `*id`.
+                    // The id of a patch encodes the cost of reading its chain of patches, and whether that chain begins
+                    // outside the tree. Both follow from its base, the present `*id`.
                     *id = patch_id(tables.next_number()?, *id, patch.bytes());
                     NewPiece::Patch { id: *id, patch: patch.clone() }
                 }

@@ -1,26 +1,20 @@
-//! Looks up, lists, makes, removes and renames the names in the mount's directories.
+//! Looks up, lists, makes and removes the names in the mount's directories. [`rename`] moves them.
 //!
 //! Names are entries of the *tree*, the replicated SQLite database of all directories and ordinary files. Each change
-//! here is a closure over the tree's [`Tables`], which the [`Recorder`](crate::records::Recorder) runs on the newest
-//! tree and commits. The closure may run more than once, and repeats the kernel's checks, because each kernel knows
-//! only its own node's view.
+//! here is a closure over the tree's [`Tables`], which `recorder.change` runs on the newest tree and replicates. The
+//! closure may run more than once, and repeats the kernel's checks, because each kernel knows only its own node's view.
 //!
-//! Three things complicate that:
-//!
-//! - The SQLite databases of programs are stored outside the tree. A database hides the entry of its path, and those of
-//!   its *companions* (`-wal`, `-shm`, `-journal`). [`Found`] says which of these a name stands for. A database cannot
-//!   be renamed, so a rename first turns it into an ordinary file ([`ToFile`]).
-//! - The writes to an open file stay on this node, as a *draft*, until they are *published* (committed). A rename
-//!   publishes them first, and the removal of the last name discards them.
-//! - An *application* is a service that the cluster runs on one node at a time. That node has its *grant*, and is the
-//!   *sole writer* of its directory. Changes there fail on all other nodes.
+//! The SQLite databases of programs are stored outside the tree. A database hides the entry of its path, and those of
+//! its *companions* (`-wal`, `-shm`, `-journal`). [`Found`] says which of these a name stands for.
 //!
 //! # Rules
 //!
 //! - **Names change in the newest tree.** A name is changed in the newest tree, and a quorum has the change before the
-//!   call returns. Only a sole writer may answer sooner: for the name of a new file ([`crate::creating`]), and if the
-//!   application is set to write-behind ([`crate::records`]). Without it, two nodes create the same lock file, or move
-//!   two directories into each other.
+//!   call returns. Otherwise two nodes could create the same lock file, or move two directories into each other. The
+//!   exception is the directory of an application, which only the node that runs it may write. That node may answer
+//!   sooner: for a new file ([`crate::creating`]), and with the setting write-behind ([`crate::records`]).
+
+mod rename;
 
 use std::sync::Arc;
 
@@ -28,18 +22,17 @@ use super::context::Context;
 use super::error::FileError::{self, Errno};
 use super::error::Result;
 use super::finding::{
-    Found, POSITION, find_at, find_to_change, last_name_of, main_path_of, remove_entry,
+    Found, file_if_last_link, find_at, find_to_change, main_path_of, remove_entry,
 };
 use super::lookups::Revision;
-use super::lost_locks::LockCheck;
-use super::publish::{Cause, Publisher};
+use super::publish::Publisher;
 use super::queue::ChangeKind;
 use super::records::ChangeScope;
 use super::tables::{Action, Entry, ExpectedKind, FileId, Name, Permissions, Tables, join};
 use super::to_file::ToFile;
 use super::tree::Tree;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::IgnoredUsers;
+pub use rename::RenameMode;
 
 /// Identifies a FUSE request. After a restart of the daemon, the kernel resends the requests that were not answered,
 /// and the previous daemon may have carried them out already.
@@ -57,14 +50,8 @@ pub struct NewEntry {
     pub request: RequestId,
 }
 
-/// What a rename does if the new name exists (the flags of renameat2(2)).
-#[derive(Clone, Copy)]
-pub enum RenameMode {
-    Replace,
-    NoReplace,
-    /// The request is needed because a resent exchange must not swap the names back.
-    Exchange(RequestId),
-}
+/// One name of a listing, with the id and the mode of its file.
+type ListedName = (Vec<u8>, FileId, u32);
 
 /// Answers the calls on the names in directories.
 pub struct Names {
@@ -133,27 +120,27 @@ impl Names {
     ///
     /// It returns those that are not hidden by a companion of a database, each with the id and the mode of its file.
     /// The second value is the `after` of the next page, or `None` at the end.
-    #[expect(clippy::type_complexity, reason = "the rows of one query")]
     pub fn list(
         &self,
         directory: FileId,
         (after, last): (&[u8], &[u8]),
         count: u32,
-    ) -> Result<(Vec<(Vec<u8>, FileId, u32)>, Option<Vec<u8>>)> {
+    ) -> Result<(Vec<ListedName>, Option<Vec<u8>>)> {
         let path = self.context.tree.path(directory)?;
         let mut rows = self
             .context
             .tree
             .read(|tables| tables.entries().list(directory, (after, last), count))?;
         let is_full = rows.len() == count as usize;
-        let next = if is_full { rows.last().map(|row| row.0.clone()) } else { None };
+        let next = if is_full { rows.last().map(|(name, ..)| name.clone()) } else { None };
         // A socket or a pipe exists only on its own node. So another node can make a file of the same name, which then
         // has two rows here.
-        rows.dedup_by(|one, other| one.0 == other.0);
+        rows.dedup_by(|(name, ..), (previous_name, ..)| name == previous_name);
         let mut visible = Vec::new();
         for row in rows {
+            let (name, ..) = &row;
             // For a name such as `x-wal`, `main_path_of` gives `x`.
-            let is_companion = match main_path_of(&row.0) {
+            let is_companion = match main_path_of(name) {
                 Some(main_name) => {
                     self.context.tree.database_at(&join(&path, main_name))?.is_some()
                 }
@@ -221,7 +208,7 @@ impl Names {
         let remove = move |tables: &Tables<'_>| {
             let entry = find_removable(&tree, tables, parent, &name, libc::ENOTEMPTY)?
                 .ok_or(Errno(libc::ENOENT))?;
-            remove_entry(tables, &entry, expected).map(|()| last_name_of(&entry))
+            remove_entry(tables, &entry, expected).map(|()| file_if_last_link(&entry))
         };
         let removed_file = self
             .context
@@ -234,145 +221,10 @@ impl Names {
         Ok(())
     }
 
-    /// Discards the unpublished writes to a file whose last name a program on this node has removed.
+    /// Discards the *drafts* (the uncommitted writes) of a file whose last name a program on this node has removed.
     fn forget_drafts(&self, file: FileId) {
         for open in self.context.open_files.of_file(file) {
             open.draft.lock().forget_changes();
-        }
-    }
-
-    /// Renames `from` to `to`, each given as a directory and a name. `thread` and `process` identify the caller.
-    pub async fn rename(
-        &self,
-        from: (FileId, &[u8]),
-        to: (FileId, &[u8]),
-        how: RenameMode,
-        (thread, process): (u32, u32),
-    ) -> Result<()> {
-        // Fail early if the caller has lost a file lock that it works under.
-        LockCheck::check_current_call()?;
-        self.prepare_rename(from, to, how, (thread, process)).await?;
-        // A sole writer lets the kernel cache names for longer, because no other node can change them. If such a name
-        // moves into a directory that other nodes can change, the kernel moves its cache along.
-        let is_from_sole_writer = self.context.tree.is_sole_writer(from.0);
-        let is_to_sole_writer = self.context.tree.is_sole_writer(to.0);
-        let moves_cached_name_out = is_from_sole_writer != is_to_sole_writer
-            && (is_from_sole_writer || matches!(how, RenameMode::Exchange(_)));
-        let parents = [from.0, to.0];
-        let from = Name::new(from.0, from.1);
-        let to = Name::new(to.0, to.1);
-        let tree = Arc::clone(&self.context.tree);
-        let rename = move |tables: &Tables<'_>| rename_in(&tree, tables, &from, &to, how);
-        let replaced_file = self
-            .context
-            .recorder
-            .change(ChangeScope::new(&parents, ChangeKind::Small), rename)
-            .await?;
-        if moves_cached_name_out {
-            // This node holds back later changes of the tree until that cache has expired.
-            self.context.tree.databases.cluster().delay_tree_for_kernel_cache();
-        }
-        if let Some(file) = replaced_file {
-            self.forget_drafts(file);
-        }
-        Ok(())
-    }
-
-    /// Makes sure that the tree has all that a rename concerns. It publishes the drafts of a file that moves, and turns
-    /// each database that is moved or replaced into an ordinary file.
-    async fn prepare_rename(
-        &self,
-        from: (FileId, &[u8]),
-        to: (FileId, &[u8]),
-        how: RenameMode,
-        (thread, process): (u32, u32),
-    ) -> Result<()> {
-        let mut databases = Vec::new();
-        // If the caller moves a companion, the conversion has to leave these behind as ordinary files.
-        let mut companions: &[&str] = &[];
-        // What has the name `from` always moves. What has the name `to` moves in an exchange, and is otherwise
-        // replaced.
-        for ((parent, name), is_moved) in
-            [(from, true), (to, matches!(how, RenameMode::Exchange(_)))]
-        {
-            self.context
-                .tree
-                .read(|tables| self.context.tree.check_grant_of_name(tables, parent, name))?;
-            match self.find(parent, name)? {
-                Found::Entry(entry) if is_moved => {
-                    // Publish first, or other nodes would see the new name with the old content.
-                    for open in self.context.open_files.of_file(entry.id) {
-                        self.publisher.publish(&open, Cause::Call(thread)).await?;
-                    }
-                    // A directory takes along all databases below it.
-                    databases.extend(
-                        self.context.tree.databases_below(&self.context.tree.path(entry.id)?)?,
-                    );
-                }
-                // The calling process itself may have this database open.
-                Found::Database(database) if is_moved => databases.push(database),
-                // A database's `-pos` file is virtual, and gives way to an ordinary file of that name.
-                Found::Entry(_) | Found::Nothing | Found::Companion(_, POSITION) => {}
-                // No program at all may have a database open that is replaced, or whose companion is concerned.
-                Found::Database(database) => {
-                    self.to_file.check_unused(&database, IgnoredUsers::Nobody).await?;
-                    databases.push(database);
-                }
-                Found::Companion(database, suffix) => {
-                    if is_moved {
-                        companions =
-                            if suffix == "-journal" { &["-journal"] } else { &["-wal", "-shm"] };
-                    }
-                    self.to_file.check_unused(&database, IgnoredUsers::Nobody).await?;
-                    databases.push(database);
-                }
-            }
-        }
-        self.to_file.turn_into_files(&databases, IgnoredUsers::Process(process), companions).await
-    }
-}
-
-/// Renames within a transaction. Returns the id of the replaced file, if that has lost its last name.
-fn rename_in(
-    tree: &Tree,
-    tables: &Tables<'_>,
-    from: &Name,
-    to: &Name,
-    how: RenameMode,
-) -> Result<Option<FileId>> {
-    let source = find_removable(tree, tables, from.parent, &from.name, libc::EBUSY)?
-        .ok_or(Errno(libc::ENOENT))?;
-    let target = find_removable(tree, tables, to.parent, &to.name, libc::ENOTEMPTY)?;
-    // This refuses a move after which a file would have hard links in the directories of two applications.
-    tree.check_move(tables, &source, to)?;
-    let rename = Action::Rename { from: Name::from_entry(&source), to: to.clone() };
-    match (how, target) {
-        // rename(2): two names of one file both stay.
-        (RenameMode::Replace | RenameMode::Exchange(_), Some(target)) if target.id == source.id => {
-            Ok(None)
-        }
-        (RenameMode::Exchange(request), target) => {
-            let target = target.ok_or(Errno(libc::ENOENT))?;
-            tree.check_move(tables, &target, &Name::from_entry(&source))?;
-            // An exchange stamps the entry that it moves to the name `to`.
-            let stamp = stamp_of(tree, request);
-            let is_done_already = request.is_resent && target.stamp == stamp;
-            if !is_done_already {
-                tables.perform(Action::Exchange {
-                    one: Name::from_entry(&source),
-                    other: Name::from_entry(&target),
-                    stamp,
-                })?;
-            }
-            Ok(None)
-        }
-        (RenameMode::Replace, Some(target)) => {
-            remove_entry(tables, &target, ExpectedKind::for_entry(&source))?;
-            tables.perform(rename).map(|()| last_name_of(&target))
-        }
-        // The action fails with EEXIST if the name is taken.
-        (RenameMode::Replace, None) | (RenameMode::NoReplace, _) => {
-            tables.perform(rename).map(|()| None)
         }
     }
 }

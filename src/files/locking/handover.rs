@@ -1,0 +1,120 @@
+//! Moves the data of files along with a lock, so that its next holder finds the work of the previous one.
+//!
+//! A new holder's open files are *refreshed*: switched to their newest versions. Before a release, the *drafts* (this
+//! node's uncommitted writes) that were written under the lock are *published* (committed).
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+
+use super::FileLocks;
+use crate::error::Result;
+use crate::held_locks::Holder;
+use crate::open::{OpenFile, Opener};
+use crate::process::Lineage;
+use crate::publish::Cause;
+use crate::tables::Locker;
+
+impl FileLocks {
+    /// Switches the locked file, and the other files that its holder has open, to their newest versions.
+    pub(super) async fn refresh_files_of(&self, locker: Locker, holder: Holder) -> Result<()> {
+        self.cache.until_cache_is_current().await?;
+        let open_files = self.context.open_files.all();
+        let opened_versions: Vec<_> =
+            open_files.iter().map(|open| open.draft.lock().state.entry.version).collect();
+        let newest_entries: Vec<_> = self.context.tree.read(|tables| {
+            open_files.iter().map(|open| tables.entries().named(open.instance.file)).collect()
+        })?;
+        for ((open, opened_version), newest_entry) in
+            open_files.iter().zip(opened_versions).zip(newest_entries)
+        {
+            // The file through which the lock was requested must be refreshed, or the request fails.
+            let has_locking_handle = holder
+                .handle
+                .is_some_and(|handle| open.draft.lock().state.handles.contains_key(&handle));
+            if has_locking_handle && open.instance.file == locker.file {
+                self.publisher.refresh(open.instance).await?;
+                continue;
+            }
+            // Any other file is refreshed if the tree has a newer version, or the kernel may have old pages of it.
+            let is_outdated = newest_entry.is_some_and(|entry| entry.version > opened_version)
+                || open.cache.lock().is_behind();
+            if is_outdated && is_opened_for(open, &holder, |_any_opener| true) {
+                // A refresh fails if the file's draft cannot be published. The program learns of that from its calls
+                // on that file, so the lock request need not fail.
+                let _ = self.publisher.refresh(open.instance).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the kernel write the dirty pages of shared mappings into the drafts. It does so for the locked files, and
+    /// for the files that their holders have open.
+    pub(super) async fn write_back_mappings(&self, locks: &[(Locker, Holder)]) -> Result<()> {
+        for open in self.context.open_files.all() {
+            let concerns_file = |(locker, holder): &(Locker, Holder)| {
+                locker.file == open.instance.file
+                    || is_opened_for(&open, holder, |opener| opener.may_map)
+            };
+            let may_be_mapped = open.draft.lock().state.may_be_mapped();
+            if may_be_mapped && locks.iter().any(concerns_file) {
+                // The kernel writes dirty pages back before it drops them.
+                self.context.notifier.drop_cache(&open).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Publishes the drafts of the locked files, and all other drafts that were written under these locks.
+    pub(super) async fn publish_drafts(
+        &self,
+        locks: &[(Locker, Holder)],
+        thread: u32,
+    ) -> Result<()> {
+        let mut files = self.context.open_files.all();
+        files.retain(|open| {
+            let state = &open.draft.lock().state;
+            locks.iter().any(|(locker, _)| {
+                locker.file == open.instance.file || state.edits.guards.contains(locker)
+            })
+        });
+        join_all(files.iter().map(|open| self.publisher.publish(open, Cause::Call(thread))))
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    pub(super) async fn write_back_and_publish(
+        &self,
+        locks: &[(Locker, Holder)],
+        thread: u32,
+    ) -> Result<()> {
+        self.write_back_mappings(locks).await?;
+        self.publish_drafts(locks, thread).await
+    }
+}
+
+/// Whether the file was opened by the holder, by an ancestor from which the holder may have inherited the descriptor,
+/// or by a descendant that works under the lock. It considers only the openers that pass `filter`.
+fn is_opened_for(open: &Arc<OpenFile>, holder: &Holder, filter: impl Fn(&Opener) -> bool) -> bool {
+    let mut pids: Vec<u32> = open
+        .draft
+        .lock()
+        .state
+        .users
+        .openers
+        .values()
+        .filter(|opener| filter(opener))
+        .map(|opener| opener.pid)
+        .collect();
+    if pids.is_empty() {
+        return false;
+    }
+    if pids.contains(&holder.pid) {
+        return true;
+    }
+    pids.dedup();
+    let holders_ancestors = Lineage::for_thread(holder.pid);
+    pids.into_iter()
+        .any(|pid| holders_ancestors.contains(pid) || holder.acts_for(&Lineage::for_thread(pid)))
+}
