@@ -82,13 +82,17 @@ pub fn find_to_change(
 ) -> Result<Found> {
     tree.check_grant_of_name(tables, parent, name)?;
     match find_in(tree, tables, parent, name)? {
-        // A `-pos` name is free for an ordinary file. In both cases, `find_in` has found no live entry, so any entry
-        // that the tree has under this name is a tombstone.
+        // A `-pos` name is free for an ordinary file.
         Found::Nothing | Found::Companion(_, POS_SUFFIX) => {
-            if let Some(tombstone) = tables.entries().child(parent, name)? {
-                remove_entry(tables, &tombstone, ExpectedKind::File)?;
+            match tables.entries().child(parent, name)? {
+                Some(tombstone) if tombstone.is_tombstone() => {
+                    remove_entry(tables, &tombstone, ExpectedKind::File)?;
+                    Ok(Found::Nothing)
+                }
+                // `find_in` takes a `-pos` name for the database's if it cannot read the tree.
+                Some(file) => Ok(Found::Entry(file)),
+                None => Ok(Found::Nothing),
             }
-            Ok(Found::Nothing)
         }
         found => Ok(found),
     }

@@ -103,6 +103,8 @@ impl Journal {
         for record in records {
             new.append(record)?;
         }
+        // The old file may have been synced, and a power loss must not replace it by an empty one.
+        new.file.sync_data()?;
         fs::rename(&new.path, &self.path)?;
         *self = Self { path: self.path.clone(), ..new };
         Ok(())
