@@ -151,7 +151,7 @@ impl Leases {
             if draft.state.stage.is_fenced() {
                 continue;
             }
-            let written_under = &draft.state.edits.guards;
+            let written_under = &draft.state.edits.lock_owners;
             let has_writes_under_lost_lock =
                 draft.state.is_unpublished() && !written_under.is_subset(&in_tree);
             let has_lost_own_lock =

@@ -168,7 +168,7 @@ impl HeldLocks {
             self.holders(|locker, holder| locker.file == file || holder.acts_for(&writer));
         // The check comes second. So a lock that is lost meanwhile is either noted in the draft, or fails the check.
         self.check(thread)?;
-        draft.state.edits.guards.extend(in_force.into_iter().map(|(locker, _)| locker));
+        draft.state.edits.lock_owners.extend(in_force.into_iter().map(|(locker, _)| locker));
         draft.noted_locks = Some(NotedLocks { thread, generation });
         Ok(())
     }
@@ -236,7 +236,7 @@ mod tests {
         let open = new_open_file(directory.path());
         let mut draft = open.draft.lock();
         held.note_guards(&mut draft, std::process::id()).map_err(|error| error.errno())?;
-        Ok(draft.state.edits.guards.iter().copied().collect())
+        Ok(draft.state.edits.lock_owners.iter().copied().collect())
     }
 
     /// A node that was paused must not overwrite the work of the next holder.

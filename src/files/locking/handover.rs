@@ -75,7 +75,7 @@ impl FileLocks {
         files.retain(|open| {
             let state = &open.draft.lock().state;
             locks.iter().any(|(locker, _)| {
-                locker.file == open.instance.file || state.edits.guards.contains(locker)
+                locker.file == open.instance.file || state.edits.lock_owners.contains(locker)
             })
         });
         join_all(files.iter().map(|open| self.publisher.publish(open, Cause::Call(thread))))

@@ -111,7 +111,7 @@ impl Publisher {
         // published. Waiting for a quorum is worth that. But another error, such as a full disk, could block the lock
         // for long. So the draft is fenced: it may only be set aside from now on, which lets the lock go.
         let is_released = |locker: &Locker| self.context.leases.held().holder(*locker).is_none();
-        if !error.is_temporary() && draft.state.edits.guards.iter().any(is_released) {
+        if !error.is_temporary() && draft.state.edits.lock_owners.iter().any(is_released) {
             draft.state.stage = draft.state.stage.fenced();
         }
         let is_first_failure = !draft.state.stage.is_overdue();

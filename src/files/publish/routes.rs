@@ -252,7 +252,7 @@ impl Publisher {
         attempt: &Attempt,
     ) -> Result<Option<Entry>> {
         // The check runs in the publishing transaction, so a paused node cannot publish under a lock that it has lost.
-        for locker in &attempt.state.edits.guards {
+        for locker in &attempt.state.edits.lock_owners {
             if !tables.locks().has_lock(*locker)? {
                 return Ok(None);
             }

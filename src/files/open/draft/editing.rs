@@ -47,7 +47,7 @@ impl Draft {
     /// Writes under a file lock are exempt, because taking the lock has switched the file to its newest version.
     fn refuse_if_unread_changes(&self, tree: &Tree, range: &Range<u64>) -> Result<()> {
         let read = |id| tree.read(|tables| tables.pieces().read(id));
-        let is_under_lock = !self.state.edits.guards.is_empty();
+        let is_under_lock = !self.state.edits.lock_owners.is_empty();
         if !is_under_lock && self.unread_changes.touches(range, read)? {
             let why = "another node has changed these bytes since the program read them; open the file again, or use a lock";
             return Err(FileError::refused(libc::EIO, why));
@@ -236,7 +236,7 @@ impl Draft {
     pub fn forget_locks_if_unchanged(&mut self) {
         if self.state.change == Change::None {
             self.noted_locks = None;
-            self.state.edits.guards.clear();
+            self.state.edits.lock_owners.clear();
         }
     }
 }
