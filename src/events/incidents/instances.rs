@@ -6,31 +6,37 @@
 //! is ready to serve. The log has only the present grant, and does not say why it has changed.
 //!
 //! So for each log entry, every node calls [`InstanceTracker::apply`] with the applications before and after, and the
-//! tracker remembers how each last instance ended. A failover, for example, is recorded like this:
+//! tracker remembers in a [`LastInstance`] how each last instance ended:
 //!
-//! 1. The grant of n1 expires. `describe_ended_grant` opens the outage "shop went down on n1", and notes the failure.
-//! 2. n2 gets a grant. `describe_new_grant` finds that note, and records "shop failed over from n1 to n2". After an
-//!    orderly stop, the same entry would be recorded as a move.
-//! 3. [`end_outages`] sees in the node's status that the application runs again, and ends the outage.
+//! | State      | Change in the log     | New state  | Incident                                   |
+//! |------------|-----------------------|------------|--------------------------------------------|
+//! | any        | no longer ready       | `Unready`  | a hidden outage                            |
+//! | `Unready`  | ready again           | none       | that outage is revealed; "restarted on n1" |
+//! | any        | grant returned        | `Stopped`  |                                            |
+//! | any        | failed, or expired    | `Failed`   | the outage "went down on n1"               |
+//! | none       | new grant             | none       | "started on n2"                            |
+//! | `Stopped`  | new grant             | none       | "moved from n1 to n2", or "started on n1"  |
+//! | `Failed`   | new grant             | none       | "failed over", or "started again on n1"    |
+//! | any        | stopped by a release  | `Replaced` |                                            |
+//! | `Replaced` | new grant             | none       |                                            |
+//! | any        | stopped by operator   | none       | "was stopped by an operator"               |
 //!
-//! Only outages last. All other incidents here are momentary. A *release* (an addition, update, rollback or restore of
-//! the application) is one incident, and the stops and starts within it are not recorded. The level of an incident is
-//! `Safe` if it is part of planned work, and `AtRisk` if the operator should look at it. Each incident carries the
-//! index of its log entry, by which the nodes' copies are merged later.
+//! A *release* (an addition, update, rollback or restore of the application) gets one incident at its end, and the stops
+//! and starts within it get none.
+//!
+//! The caller merges the incidents into the history, where two copies of one incident become one. That is hidden only if
+//! both were, and has an end if either had. So the tracker reveals or ends an outage by returning another copy of it.
+//! [`end_outages`] ends all others, once the node's status shows that the application runs again or is stopped.
 
 use std::collections::BTreeMap;
 
-use super::planned::planned_stop;
-use super::{IncidentEntry, IncidentList};
+use super::{ApplyContext, IncidentEntry, IncidentList};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::console::{Incident, IncidentKind};
-use litefs_py_base::engine::{ProblemKind, SafetyLevel, Status};
-use litefs_py_base::releases::{OperationPhase, Release, ReleaseKind, ReleaseOutcome};
+use litefs_py_base::engine::{SafetyLevel, Status};
+use litefs_py_base::releases::{OperationPhase, Release};
 use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Grant};
-
-/// How much later than its lease a grant may expire, because a new leader restarts the lease's timer.
-const EXPIRY_DELAY_MS: i64 = 10_000;
 
 /// Remembers for each application what happened to its last instance, which the log does not keep.
 #[derive(Default)]
@@ -52,141 +58,6 @@ enum LastInstance {
     Failed { node: NodeId, why: String, level: SafetyLevel },
 }
 
-/// The log entry that this node is applying, and what the node knows at that time. Its methods build the incidents.
-pub struct ApplyContext<'a> {
-    /// The index of the log entry.
-    pub index: u64,
-    pub now_ms: i64,
-    /// This node's name.
-    pub name: &'a str,
-    /// Looks up the name of a member.
-    pub name_of: &'a dyn Fn(NodeId) -> String,
-    /// When this node last knew that an application was running on its machine.
-    pub active_ms: Option<i64>,
-}
-
-impl ApplyContext<'_> {
-    /// Builds a momentary incident whose text is the application's name followed by `what`.
-    fn incident(&self, kind: IncidentKind, application: &str, what: &str) -> Incident {
-        let text = format!("{application} {what}");
-        Incident::new(kind, application, &text, self.now_ms, self.name).momentary()
-    }
-
-    /// Tags an incident with the index of the log entry.
-    fn to_entry(&self, incident: Incident) -> IncidentEntry {
-        IncidentEntry { index: Some(self.index), ..incident.into() }
-    }
-
-    /// Builds the open incident of an application that has been down since `since_ms`.
-    fn outage(&self, application: &str, what: &str, level: SafetyLevel, since_ms: i64) -> Incident {
-        let incident = self.incident(IncidentKind::ApplicationLost, application, what);
-        Incident { level, since_ms, until_ms: None, ..incident }
-    }
-
-    /// Returns the level for the loss of the instance on `node`: `Safe` if a planned shutdown explains it.
-    ///
-    /// That can be a shutdown of `node`, or of this node. The latter suggests that the whole cluster was shut down, and
-    /// then the last node had no quorum to which it could return its grants.
-    fn level_of_loss(&self, node: &str, list: &IncidentList) -> SafetyLevel {
-        let is_stopped = |node| planned_stop(node, list, self.now_ms).is_some();
-        // If `node` is recorded as lost, it has really failed. During a shutdown of the whole cluster, this node would
-        // have been down, and could not have recorded that loss.
-        let is_lost =
-            list.find_open(IncidentKind::Problem(ProblemKind::MemberLost), node).is_some();
-        if !is_lost && (is_stopped(node) || is_stopped(self.name)) {
-            SafetyLevel::Safe
-        } else {
-            SafetyLevel::AtRisk
-        }
-    }
-
-    /// Estimates when the instance on `node` last ran, after its grant has expired. That is when the outage began.
-    fn last_running_ms(
-        &self,
-        application: &str,
-        node: &str,
-        lease_ms: u64,
-        list: &IncidentList,
-    ) -> i64 {
-        // The grant has just expired, so it was last renewed about one lease ago.
-        let renewed_ms = self.now_ms.saturating_sub_unsigned(lease_ms);
-        // The instance may have ended earlier: when its node went away, or when this node last knew its own to be
-        // running.
-        let absences = list.incidents().filter(|incident| {
-            use IncidentKind::{MemberStopped, Problem};
-            matches!(incident.kind, MemberStopped | Problem(ProblemKind::MemberLost))
-                && incident.subject == node
-                && incident.until_ms.is_none_or(|ms| ms > renewed_ms - EXPIRY_DELAY_MS)
-        });
-        let own_ms = if node == self.name { self.active_ms } else { None };
-        let earliest_ms =
-            absences.map(|absence| absence.since_ms).chain(own_ms).fold(renewed_ms, i64::min);
-        // But the outage cannot precede the application's previous incident, such as its start. Only those of earlier
-        // log entries count, because a faster node may have sent its incidents for this entry, or for later ones,
-        // already.
-        let is_earlier =
-            |entry: &&IncidentEntry| entry.index.is_some_and(|index| index < self.index);
-        let changes = list.entries().iter().filter(is_earlier);
-        let changes =
-            changes.map(|entry| &entry.incident).filter(|change| change.subject == application);
-        changes.map(|change| change.since_ms).fold(earliest_ms, i64::max).min(self.now_ms)
-    }
-
-    /// Builds a momentary incident of a failure, with advice for the operator.
-    fn failover(&self, application: &str, what: &str, level: SafetyLevel) -> Incident {
-        let next_step = format!("find the cause with litefs-py app logs {application}");
-        let incident = self.incident(IncidentKind::Failover, application, what);
-        Incident { level, next_step: Some(next_step), ..incident }
-    }
-
-    /// Describes a change of an application that runs on every machine at once: the first failure on a machine, or a new
-    /// active machine (the one with the floating address). Returns `None` for any other change.
-    fn describe_every_machine(
-        &self,
-        name: &str,
-        before: &Application,
-        after: &Application,
-    ) -> Option<Incident> {
-        let is_first = |(node, _): &&(NodeId, String)| before.failures_on(*node) == 0;
-        if let Some((node, why)) = after.last_failure.as_ref().filter(is_first)
-            && after.failures_on(*node) > 0
-        {
-            let what = format!("failed on {}: {why}", (self.name_of)(*node));
-            return Some(self.failover(name, &what, SafetyLevel::AtRisk));
-        }
-        // The holder is the active machine. Only a change from none to one is recorded.
-        if before.holder().is_some() {
-            return None;
-        }
-        let active = after.holder()?;
-        let what = format!("has {} as its active machine", (self.name_of)(active));
-        Some(self.incident(IncidentKind::ApplicationMoved, name, &what))
-    }
-
-    /// Builds the incident of a release that has ended, or returns `None` if it needs none.
-    fn release(&self, application: &str, release: &Release) -> Option<Incident> {
-        let Release { number, kind, outcome, failure, .. } = release;
-        let why = failure.as_ref().map_or_default(|why| format!(": {why}"));
-        let what = format!("release {number} ({}): {}{why}", kind.as_str(), outcome.label());
-        let incident = self.incident(IncidentKind::Release, application, &what);
-        let next_step =
-            format!("read litefs-py app history {application} and app logs {application}");
-        match (kind, outcome) {
-            // This is no real release. It stands for the version that was running when the list of releases began.
-            (ReleaseKind::Found, _) => None,
-            // `TakenBack` means that the release was undone, and the one before it came back.
-            (_, ReleaseOutcome::Failed | ReleaseOutcome::TakenBack) => Some(Incident {
-                level: SafetyLevel::AtRisk,
-                next_step: Some(next_step),
-                ..incident
-            }),
-            // A successful restore is recorded elsewhere, as an incident of its own kind.
-            (ReleaseKind::Restore, _) => None,
-            _ => Some(incident),
-        }
-    }
-}
-
 fn last_release<'a>(all: &'a Applications, name: &str) -> Option<&'a Release> {
     all.history(name)?.releases.last()
 }
@@ -202,7 +73,7 @@ impl InstanceTracker {
         // Forget the applications that were removed.
         self.last.retain(|name, _| after.get(name).is_some());
         let mut incidents = Vec::new();
-        let mut outages = Vec::new();
+        let mut unready_outages = Vec::new();
         for (name, application) in after.all() {
             // `index` is that of the last log entry that changed the application.
             let changed_from = before.get(name).filter(|old| old.index != application.index);
@@ -220,7 +91,7 @@ impl InstanceTracker {
                 }
                 None
             } else if let Some(old) = changed_from {
-                self.describe_change(name, (old, application), context, list, &mut outages)
+                self.on_change(name, (old, application), context, list, &mut unready_outages)
             } else {
                 None
             };
@@ -232,20 +103,18 @@ impl InstanceTracker {
                 new_release.and_then(|release| context.release(name, release)).or(change);
             incidents.extend(incident.map(|incident| context.to_entry(incident)));
         }
-        [incidents, outages].concat()
+        [incidents, unready_outages].concat()
     }
 
-    /// Returns the incident for a change of one application outside of a release.
-    ///
-    /// If the change also begins or revises the outage of a [`LastInstance::Unready`], that entry is added to
-    /// `outages`. The history hides an entry while it is marked `is_brief`.
-    fn describe_change(
+    /// Handles a change of one application outside of a release, and returns its incident. If the change also begins,
+    /// reveals or ends the outage of a [`LastInstance::Unready`], a copy of that goes into `unready_outages`.
+    fn on_change(
         &mut self,
         name: &str,
         (before, after): (&Application, &Application),
         context: &ApplyContext<'_>,
         list: &IncidentList,
-        outages: &mut Vec<IncidentEntry>,
+        unready_outages: &mut Vec<IncidentEntry>,
     ) -> Option<Incident> {
         if before.goal != Goal::Stop && after.goal == Goal::Stop {
             self.last.remove(name);
@@ -255,16 +124,16 @@ impl InstanceTracker {
                 "was stopped by an operator",
             ));
         }
-        // Only an application that runs on every machine at once has `instances`.
-        if after.instances.is_some() {
-            return context.describe_every_machine(name, before, after);
+        let runs_on_every_machine = after.instances.is_some();
+        if runs_on_every_machine {
+            return context.change_on_every_machine(name, before, after);
         }
         match (before.grant, after.grant) {
             // Each grant has its own epoch. So the same instance goes on, and only its readiness may have changed.
             (Some(old), Some(new)) if old.epoch == new.epoch => {
-                self.describe_readiness(name, (old, new), context, list, outages)
+                self.on_readiness_change(name, (old, new), context, list, unready_outages)
             }
-            (_, Some(new)) => self.describe_new_grant(name, new, context),
+            (_, Some(new)) => self.on_new_grant(name, new, context),
             // The grant has ended, although the application is meant to run.
             (Some(old), None) if after.goal != Goal::Stop => {
                 // If the instance had stopped being ready first, end that outage and leave it hidden. After a failure,
@@ -272,28 +141,23 @@ impl InstanceTracker {
                 let mut unready_ms = context.now_ms;
                 if let Some(LastInstance::Unready(outage)) = self.last.remove(name) {
                     unready_ms = outage.incident.since_ms;
-                    outages.push(IncidentEntry {
-                        is_brief: true,
-                        ..with_end(&outage, context.now_ms)
-                    });
+                    unready_outages.push(with_end(&outage, context.now_ms).hidden());
                 }
-                let outage =
-                    self.describe_ended_grant(name, old.node, (before, after), context, list)?;
+                let outage = self.on_grant_ended(name, old.node, (before, after), context, list)?;
                 Some(Incident { since_ms: outage.since_ms.min(unready_ms), ..outage })
             }
             (_, None) => None,
         }
     }
 
-    /// Handles a change of readiness under one grant. Losing it begins a hidden outage. Regaining it shows that outage,
-    /// and returns the incident of a restart.
-    fn describe_readiness(
+    /// Handles a change of readiness under one grant. Returns the incident of a restart if the instance is ready again.
+    fn on_readiness_change(
         &mut self,
         name: &str,
         (old, new): (Grant, Grant),
         context: &ApplyContext<'_>,
         list: &IncidentList,
-        outages: &mut Vec<IncidentEntry>,
+        unready_outages: &mut Vec<IncidentEntry>,
     ) -> Option<Incident> {
         let node = (context.name_of)(new.node);
         if old.is_ready == new.is_ready {
@@ -303,20 +167,20 @@ impl InstanceTracker {
             let level = context.level_of_loss(&node, list);
             let what = format!("stopped serving on {node}");
             let outage = context.to_entry(context.outage(name, &what, level, context.now_ms));
-            outages.push(IncidentEntry { is_brief: true, ..outage.clone() });
+            unready_outages.push(outage.clone().hidden());
             self.last.insert(name.to_owned(), LastInstance::Unready(Box::new(outage)));
             return None;
         }
         // There is no outage if the instance has become ready for the first time.
         let LastInstance::Unready(outage) = self.last.remove(name)? else { return None };
         let level = outage.incident.level;
-        // This copy is not marked `is_brief`, so merging it into the history makes the outage visible.
-        outages.push(*outage);
-        Some(context.failover(name, &format!("restarted on {node}"), level))
+        // The remembered copy is not hidden, so this reveals the outage.
+        unready_outages.push(*outage);
+        Some(context.failure(name, &format!("restarted on {node}"), level))
     }
 
     /// Describes a new grant as a start, a move, a failover or a restart, depending on how the last instance ended.
-    fn describe_new_grant(
+    fn on_new_grant(
         &mut self,
         name: &str,
         Grant { node, .. }: Grant,
@@ -331,10 +195,10 @@ impl InstanceTracker {
             }
             Some(LastInstance::Failed { node: from, why, level }) if from != node => {
                 let what = format!("failed over from {} to {to}: {why}", (context.name_of)(from));
-                context.failover(name, &what, level)
+                context.failure(name, &what, level)
             }
             Some(LastInstance::Failed { why, level, .. }) => {
-                context.failover(name, &format!("started again on {to}: {why}"), level)
+                context.failure(name, &format!("started again on {to}: {why}"), level)
             }
             _ => context.incident(
                 IncidentKind::ApplicationStarted,
@@ -345,7 +209,7 @@ impl InstanceTracker {
     }
 
     /// Remembers how the grant of `node` has ended, and returns the outage unless that was an orderly stop.
-    fn describe_ended_grant(
+    fn on_grant_ended(
         &mut self,
         name: &str,
         node: NodeId,
@@ -399,32 +263,5 @@ pub fn end_outages(list: &mut IncidentList, status: &Status, now_ms: i64) {
         list.entries().iter().filter(is_over).map(|entry| with_end(entry, now_ms)).collect();
     if !ended.is_empty() {
         list.merge(ended);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_faster_node_does_not_make_an_outage_begin_later() {
-        let name_of = |_| String::new();
-        let on = |name, active_ms| ApplyContext {
-            index: 21,
-            now_ms: 60_000,
-            name,
-            name_of: &name_of,
-            active_ms,
-        };
-        let mut list = IncidentList::default();
-        for (node, since_ms) in [(on("n2", None), 55_000), (on("n1", Some(1000)), 1000)] {
-            assert_eq!(node.last_running_ms("shop", "n1", 5000, &list), since_ms);
-            list.merge([node.to_entry(node.outage(
-                "shop",
-                "went down",
-                SafetyLevel::AtRisk,
-                since_ms,
-            ))]);
-        }
     }
 }

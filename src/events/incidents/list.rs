@@ -6,7 +6,8 @@
 //! result in any order, like a CRDT.
 //!
 //! Two entries are the same incident if they stem from the same Raft log entry and have the same subject. Entries from
-//! outside the log are the same if they have the same kind and subject, and their times overlap.
+//! outside the log are the same if they have the same kind and subject, and their times overlap. An open entry and an
+//! ended one that began later stay apart, though.
 //!
 //! Each entry also records what has been sent to each *receiver*, a configured destination of notifications such as a
 //! chat or a mail address. So another node can take over the sending without repeating or losing a message.
@@ -19,7 +20,8 @@ use serde::{Deserialize, Serialize};
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::SafetyLevel;
 
-/// How many ended incidents of one class are kept: some 200 KB. The classes are those of `drop_oldest`.
+/// How many ended incidents of one class are kept: some 200 KB. There are four classes: hidden or not, and with the time
+/// of a message or without.
 const ENDED_MAX: usize = 500;
 
 /// How many ended incidents of one class may have the same kind and subject, so that a flapping problem displaces no
@@ -40,39 +42,42 @@ pub struct IncidentEntry {
     /// When its text was last replaced, or 0.
     #[serde(default)]
     pub described_ms: i64,
-    /// How far each receiver, by its id, has been notified. One that has been told nothing is missing.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub told: BTreeMap<String, DeliveryState>,
-    /// This map has two uses. Its keys are the ids of the receivers that were configured while the incident lasted, and
-    /// only those are notified of it. Its values are the times of the messages that each has got, for rate limits. A
-    /// message about several incidents of one kind and subject is noted only in the newest of them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub messages_ms: BTreeMap<String, BTreeSet<i64>>,
-    /// Whether it is too short to be shown in the history, as the side effects of an election are. Its duration still
+    /// How far each receiver, by its id, has been notified. One for which no message was attempted is missing.
+    #[serde(rename = "told", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub delivery: BTreeMap<String, DeliveryState>,
+    /// The receivers that were configured while the incident lasted, by their ids. Only those are notified of it. Each has
+    /// the times of the messages that it has got, for rate limits. A message about several incidents of one kind and
+    /// subject is noted only in the newest of them.
+    #[serde(rename = "messages_ms", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub audience: BTreeMap<String, BTreeSet<i64>>,
+    /// Whether the history leaves it out, as it does with the short side effects of an election. Its duration still
     /// counts towards a notification.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_brief: bool,
+    #[serde(rename = "is_brief", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_hidden: bool,
 }
 
 /// How far one receiver has been notified of an incident. It only ever advances, in the order of the variants, so a
 /// merge takes the maximum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
 pub enum DeliveryState {
-    /// A message about the start is owed, even if the incident ends first. A node last tried to send it at this time.
-    Owed(i64),
+    /// A node last tried at this time to send the message about the start. It is owed even if the incident ends first.
+    #[serde(rename = "owed")]
+    StartAttempted(i64),
     /// The receiver knows that the incident has begun, with this level.
-    Begun(SafetyLevel),
-    /// A message about the end is owed. A node last tried to send it at this time.
-    EndOwed(i64),
+    #[serde(rename = "begun")]
+    StartDelivered(SafetyLevel),
+    /// A node last tried at this time to send the message about the end.
+    #[serde(rename = "end_owed")]
+    EndAttempted(i64),
     /// The receiver knows that the incident is over.
-    Ended,
+    #[serde(rename = "ended")]
+    EndDelivered,
 }
 
 impl From<Incident> for IncidentEntry {
     fn from(incident: Incident) -> Self {
-        let (told, messages_ms) = Default::default();
-        Self { incident, index: None, described_ms: 0, told, messages_ms, is_brief: false }
+        let (delivery, audience) = Default::default();
+        Self { incident, index: None, described_ms: 0, delivery, audience, is_hidden: false }
     }
 }
 
@@ -81,14 +86,20 @@ impl IncidentEntry {
     #[must_use]
     pub fn for_receivers(mut self, ids: &[String]) -> Self {
         for id in ids {
-            self.messages_ms.entry(id.clone()).or_default();
+            self.audience.entry(id.clone()).or_default();
         }
         self
     }
 
+    /// Marks the entry as one that the history leaves out.
+    #[must_use]
+    pub fn hidden(self) -> Self {
+        Self { is_hidden: true, ..self }
+    }
+
     /// Whether the entry records the time of any message.
     fn has_message(&self) -> bool {
-        self.messages_ms.values().any(|times| !times.is_empty())
+        self.audience.values().any(|times| !times.is_empty())
     }
 
     /// Returns the log index, the subject, and (without an index) the kind. Only entries with equal keys can be the same
@@ -110,7 +121,7 @@ impl IncidentEntry {
 
     /// Merges `later` into this entry. The result has the earlier start, the later end, and the notifications of both.
     /// Its text and level are those of the entry with the worse level, or else with the newer description.
-    fn merge_from(&mut self, mut later: Self) {
+    fn merge_from(&mut self, later: Self) {
         let since_ms = self.incident.since_ms;
         let until_ms = if self.index.is_some() && self.incident.is_momentary() {
             // The nodes apply a log entry at different times, which must not give a momentary incident a duration.
@@ -119,17 +130,6 @@ impl IncidentEntry {
             // An end wins over none, because `None` sorts first.
             self.incident.until_ms.max(later.incident.until_ms)
         };
-        let is_brief = self.is_brief && later.is_brief;
-        let mut messages_ms = std::mem::take(&mut self.messages_ms);
-        for (receiver, theirs) in std::mem::take(&mut later.messages_ms) {
-            messages_ms.entry(receiver).or_default().extend(theirs);
-        }
-        let mut told = std::mem::take(&mut self.told);
-        for (receiver, theirs) in std::mem::take(&mut later.told) {
-            let known = told.entry(receiver).or_insert(theirs);
-            *known = theirs.max(*known);
-        }
-        // Keep the whole entry with the better description, and then put the merged fields into it.
         // The last two criteria only break ties, in the same way on every node.
         let rank = |Self { incident, described_ms, .. }: &Self| {
             (
@@ -140,13 +140,19 @@ impl IncidentEntry {
             )
         };
         if rank(&later) > rank(self) {
-            *self = later;
+            self.incident = later.incident;
+            self.described_ms = later.described_ms;
         }
         self.incident.since_ms = since_ms;
         self.incident.until_ms = until_ms;
-        self.told = told;
-        self.messages_ms = messages_ms;
-        self.is_brief = is_brief;
+        self.is_hidden &= later.is_hidden;
+        for (receiver, theirs) in later.audience {
+            self.audience.entry(receiver).or_default().extend(theirs);
+        }
+        for (receiver, theirs) in later.delivery {
+            let known = self.delivery.entry(receiver).or_insert(theirs);
+            *known = theirs.max(*known);
+        }
     }
 }
 
@@ -163,9 +169,19 @@ impl IncidentList {
         self.0.iter().map(|entry| &entry.incident)
     }
 
-    /// The incidents that the history shows, which are all but the brief ones.
+    /// The incidents of this kind and subject, open or not.
+    pub fn incidents_of(
+        &self,
+        kind: IncidentKind,
+        subject: &str,
+    ) -> impl Iterator<Item = &Incident> {
+        self.incidents()
+            .filter(move |incident| incident.kind == kind && incident.subject == subject)
+    }
+
+    /// The incidents that the history shows, which are all but the hidden ones.
     pub fn shown(&self) -> impl Iterator<Item = &Incident> {
-        self.0.iter().filter(|entry| !entry.is_brief).map(|entry| &entry.incident)
+        self.0.iter().filter(|entry| !entry.is_hidden).map(|entry| &entry.incident)
     }
 
     /// Finds the open incident of this kind and subject.
@@ -177,10 +193,7 @@ impl IncidentList {
 
     /// When the last incident of this kind and subject ended.
     pub fn last_end_ms(&self, kind: IncidentKind, subject: &str) -> Option<i64> {
-        let same_subject = self
-            .incidents()
-            .filter(|incident| incident.kind == kind && incident.subject == subject);
-        same_subject.filter_map(|incident| incident.until_ms).max()
+        self.incidents_of(kind, subject).filter_map(|incident| incident.until_ms).max()
     }
 
     /// Opens an incident, unless one of its kind and subject is open. Its start is moved after the end of the previous
@@ -228,8 +241,8 @@ impl IncidentList {
 
     /// Removes the oldest ended incidents beyond the limits. Open ones always stay.
     ///
-    /// The limits apply separately to four classes: brief or not, and with the time of a message or without. So brief
-    /// incidents do not displace shown ones, and the times that the rate limits need are not displaced by either.
+    /// The limits apply to each class separately (see [`ENDED_MAX`]). So hidden incidents do not displace shown ones,
+    /// and the times that the rate limits need are not displaced by either.
     fn drop_oldest(&mut self) {
         let mut count_by_subject = BTreeMap::<_, usize>::new();
         let mut count_by_class = BTreeMap::<_, usize>::new();
@@ -240,7 +253,7 @@ impl IncidentList {
             if entry.incident.is_open() {
                 return true;
             }
-            let class = (entry.is_brief, entry.has_message());
+            let class = (entry.is_hidden, entry.has_message());
             let of_subject = count_by_subject.entry((class, *kind, subject.clone())).or_default();
             *of_subject += 1;
             if *of_subject > SAME_SUBJECT_MAX {
@@ -285,14 +298,19 @@ mod tests {
     #[test]
     fn lists_end_up_equal_in_whatever_order_they_meet() {
         let told = |mut entry: IncidentEntry, told| {
-            entry.told.insert("phone".to_owned(), told);
+            entry.delivery.insert("phone".to_owned(), told);
             entry
         };
-        let stale = list([told(entry("n2", 10, None), DeliveryState::Owed(15))]);
-        let leader =
-            list([told(entry("n2", 10, Some(20)), DeliveryState::Ended), entry("n2", 30, None)]);
+        let stale = list([told(entry("n2", 10, None), DeliveryState::StartAttempted(15))]);
+        let leader = list([
+            told(entry("n2", 10, Some(20)), DeliveryState::EndDelivered),
+            entry("n2", 30, None),
+        ]);
         let mut apart = list([entry("n2", 12, Some(22)), entry("n3", 12, None)]);
-        apart.merge([told(entry("n2", 31, None), DeliveryState::Begun(SafetyLevel::AtRisk))]);
+        apart.merge([told(
+            entry("n2", 31, None),
+            DeliveryState::StartDelivered(SafetyLevel::AtRisk),
+        )]);
         let all = [stale, leader, apart];
         for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
             let mut merged = IncidentList::default();
@@ -300,10 +318,15 @@ mod tests {
                 merged.merge(all[at].0.clone());
             }
             assert_eq!(spans(&merged), [("n2", 10, Some(22)), ("n3", 12, None), ("n2", 30, None)]);
-            let told: Vec<_> = merged.0.iter().map(|one| one.told.get("phone").copied()).collect();
+            let told: Vec<_> =
+                merged.0.iter().map(|one| one.delivery.get("phone").copied()).collect();
             assert_eq!(
                 told,
-                [Some(DeliveryState::Ended), None, Some(DeliveryState::Begun(SafetyLevel::AtRisk))]
+                [
+                    Some(DeliveryState::EndDelivered),
+                    None,
+                    Some(DeliveryState::StartDelivered(SafetyLevel::AtRisk))
+                ]
             );
         }
     }

@@ -6,16 +6,25 @@
 //! the node's status into incidents, and the [`InstanceTracker`] does the same for the changes of applications.
 //! [`planned`] says which problems follow from planned or ordinary work. Those become no incidents.
 
+mod apply_context;
 mod instances;
 mod list;
 mod observer;
 pub mod planned;
+mod planned_budget;
+mod planned_stops;
 #[cfg(test)]
 pub mod testing;
 
-pub use instances::{ApplyContext, InstanceTracker, end_outages};
+pub use apply_context::ApplyContext;
+pub use instances::{InstanceTracker, end_outages};
 pub use list::{DeliveryState, IncidentEntry, IncidentList, one_line};
 pub use observer::{ProblemObserver, ReportingScope};
+
+/// The names in a problem's subject. That of a problem between members lists them as "n1 and n2".
+fn members_in(subject: &str) -> impl Iterator<Item = &str> {
+    subject.split(" and ")
+}
 
 /// The time between two moments, in either order. The clocks of two nodes may differ, and a clock may be set back, so a
 /// moment in the future must not make anything wait until then.

@@ -10,28 +10,28 @@
 //! 3. When a problem has stayed away for [`SETTLE_MS`], it drops the sighting, and the reporting node ends the
 //!    incident.
 //!
-//! The status marks a problem as *planned* if a reboot or an update causes it. Such a problem is ignored until it has
-//! lasted for ten minutes ([`PLANNED_MS`]) of an hour ([`BUDGET_PERIOD_MS`]). An incident that is shorter than
-//! [`BRIEF_MS`] is marked as *brief*: it is stored, but hidden from the history.
+//! The status marks a problem as *planned* if a reboot or an update causes it. Such a problem is ignored until its
+//! [`PlannedBudget`] is exhausted. An incident that is shorter than [`BRIEF_MS`] is stored, but hidden from the history.
 //!
 //! # Rules
 //!
-//! - **One node reports.** Of the nodes that reach each other, one records problems and sends messages: the leader, or
-//!   without a quorum the first one. The latter reports only on the quorum and on the members that it misses. Without
-//!   it, a node that is cut off would report its stale view of the backup and the applications, and declare real
-//!   problems over.
-//! - **A masked problem is not over.** A problem does not end while another one keeps it from being seen. Without it, the
-//!   owner would read that a full disk is over when its machine has gone down.
+//! - **One node reports.** Of the nodes that reach each other, only one records problems and sends messages. With a
+//!   quorum, that is the leader. Without one, the caller picks a node, which reports only on the quorum and on the members
+//!   that it misses. Otherwise a node that is cut off would report its stale view of the backup and the applications, and
+//!   declare real problems over.
+//! - **A masked problem is not over.** A problem does not end while another one keeps it from being seen. Otherwise the
+//!   operator would read that a full disk is over when its machine has gone down.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::list::one_line;
-use super::planned::{BUDGET_PERIOD_MS, PLANNED_MS};
-use super::{IncidentEntry, IncidentList, distance_ms};
+use super::planned_budget::PlannedBudget;
+use super::planned_stops::PLANNED_GRACE_MS;
+use super::{IncidentEntry, IncidentList, distance_ms, members_in};
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::{ProblemKind, SafetyArea, SafetyLevel, SafetyProblem, Status};
 
-/// A problem that lasts less than this is a brief incident. Every election causes some.
+/// A problem that lasts less than this gets a hidden incident. Every election causes some.
 const BRIEF_MS: i64 = 3000;
 
 /// A problem has ended when it has been gone this long. A new leader needs that time to hear from everyone.
@@ -62,7 +62,8 @@ impl ReportingScope {
         }
     }
 
-    /// Whether the node may declare a problem of this kind over.
+    /// Whether the node may declare a problem of this kind over. A minority can see that a member is back, but only a
+    /// leader with a quorum knows that a problem of the quorum has ended.
     fn may_end(self, kind: ProblemKind) -> bool {
         self == Self::Cluster || kind == ProblemKind::MemberLost
     }
@@ -77,19 +78,30 @@ pub struct ProblemObserver {
     /// The problems that exist now, or that went away less than [`SETTLE_MS`] ago.
     sightings: BTreeMap<ProblemKey, Sighting>,
     /// The members that this process has had a connection to.
-    reached: BTreeSet<String>,
-    /// For how long each planned problem has existed. The time is slowly taken off again while the problem is gone.
-    planned_ms: BTreeMap<ProblemKey, i64>,
-    /// The time of the previous observation.
-    observed_ms: Option<i64>,
+    reached_members: BTreeSet<String>,
+    planned_budget: PlannedBudget,
 }
 
 /// What this node has seen of one problem.
 struct Sighting {
-    /// The problem as it was last seen, with the time at which it began. `None` if only another node has seen it.
-    last: Option<Incident>,
-    /// When the problem went away. `None` while it exists.
-    gone_ms: Option<i64>,
+    /// The incident that the problem would get, as last seen. `None` if the sighting was adopted from another node's
+    /// open incident.
+    draft: Option<Incident>,
+    /// Since when the problem has been neither present nor masked. `None` while it is present.
+    gone_at_ms: Option<i64>,
+}
+
+impl Sighting {
+    /// Whether the history lacks an incident for `draft`, given that none is open. A problem that has gone already, such
+    /// as one that this node saw before it became the leader, needs one too, unless an ended incident covers it.
+    fn should_open(&self, draft: &Incident, is_hidden: bool, list: &IncidentList) -> bool {
+        // Under load, a member often lacks the newest content of large files for a moment.
+        if is_hidden && draft.kind == IncidentKind::Problem(ProblemKind::FilesMissing) {
+            return false;
+        }
+        self.gone_at_ms.is_none()
+            || list.last_end_ms(draft.kind, &draft.subject).is_none_or(|ms| ms < draft.since_ms)
+    }
 }
 
 impl ProblemObserver {
@@ -105,78 +117,46 @@ impl ProblemObserver {
         list: &mut IncidentList,
     ) {
         let reachable = status.members.iter().filter(|member| member.reachable);
-        self.reached.extend(reachable.map(|member| member.name.clone()));
-        self.count_planned_time(status, now_ms);
+        self.reached_members.extend(reachable.map(|member| member.name.clone()));
+        self.planned_budget.update(&status.safety.problems, now_ms);
         self.update_sightings(status, now_ms);
         if let Some(scope) = scope {
-            self.begin_incidents(scope, now_ms, receivers, list);
+            self.open_or_update_incidents(scope, now_ms, receivers, list);
             self.adopt_open_incidents(scope, now_ms, list);
         }
         self.end_gone_problems(status, scope, now_ms, list);
     }
 
-    /// Drops the sightings of the problems that have been gone for [`SETTLE_MS`], and ends their incidents if `scope`
-    /// allows that.
-    fn end_gone_problems(
-        &mut self,
-        status: &Status,
-        scope: Option<ReportingScope>,
-        now_ms: i64,
-        list: &mut IncidentList,
-    ) {
-        self.sightings.retain(|(kind, subject), Sighting { gone_ms, .. }| {
-            let Some(gone_ms) = gone_ms else { return true };
-            let is_open = list.find_open(IncidentKind::Problem(*kind), subject).is_some();
-            // A masked problem may still exist, so its waiting time starts again.
-            if is_open && is_masked(*kind, subject, &status.safety.problems) {
-                *gone_ms = now_ms;
-            }
-            let has_ended = distance_ms(now_ms, *gone_ms) >= SETTLE_MS;
-            if has_ended && scope.is_some_and(|scope| scope.may_end(*kind)) {
-                list.end(IncidentKind::Problem(*kind), subject, *gone_ms);
-            }
-            !has_ended
-        });
-    }
-
-    /// Updates `planned_ms`. It adds up over all occurrences of a problem, so that one that keeps coming back is not
-    /// ignored for ten minutes each time.
-    fn count_planned_time(&mut self, status: &Status, now_ms: i64) {
-        let previous_ms = self.observed_ms.replace(now_ms).unwrap_or(now_ms);
-        // Limit the step to a few seconds, because the clock may have been set.
-        let step_ms = distance_ms(now_ms, previous_ms).min(SETTLE_MS);
-        let planned = status.safety.problems.iter().filter(|problem| problem.is_planned);
-        let planned: BTreeSet<_> =
-            planned.map(|problem| (problem.kind, problem.subject.clone())).collect();
-        // The time of a problem that is gone shrinks at a rate that takes off the whole ten minutes in an hour.
-        self.planned_ms.retain(|key, time_ms| {
-            if !planned.contains(key) {
-                *time_ms = (*time_ms).min(PLANNED_MS) - step_ms * PLANNED_MS / BUDGET_PERIOD_MS;
-            }
-            *time_ms > 0
-        });
-        for key in planned {
-            *self.planned_ms.entry(key).or_default() += step_ms;
+    /// Updates the sightings from the problems in the status.
+    fn update_sightings(&mut self, status: &Status, now_ms: i64) {
+        let present = self.draft_incidents(status, now_ms);
+        // Mark all sightings as gone, and then replace those whose problem is present. They keep their start.
+        for sighting in self.sightings.values_mut() {
+            sighting.gone_at_ms.get_or_insert(now_ms);
+        }
+        for (key, incident) in present {
+            let previous = self.sightings.get(&key).and_then(|sighting| sighting.draft.as_ref());
+            let since_ms = previous.map_or(incident.since_ms, |previous| previous.since_ms);
+            let draft = Some(Incident { since_ms, ..incident });
+            self.sightings.insert(key, Sighting { draft, gone_at_ms: None });
         }
     }
 
-    /// Updates the sightings from the problems in the status. A planned problem counts as absent until it has lasted
-    /// for [`PLANNED_MS`].
-    fn update_sightings(&mut self, status: &Status, now_ms: i64) {
+    /// Drafts an incident for each problem in the status, except for planned ones that are within their budget.
+    fn draft_incidents(&self, status: &Status, now_ms: i64) -> BTreeMap<ProblemKey, Incident> {
         let mut present = BTreeMap::<ProblemKey, Incident>::new();
         // Make one incident of all problems with the same kind and subject. The status lists the worst first, which
         // gives the level and the next step. The others only add their texts.
         for problem in &status.safety.problems {
             let SafetyProblem { kind, subject, level, text, next_step, .. } = problem;
-            let planned_ms = self.planned_ms.get(&(*kind, subject.clone())).copied().unwrap_or(0);
-            if problem.is_planned && planned_ms < PLANNED_MS {
+            if problem.is_planned && !self.planned_budget.is_exhausted(problem) {
                 continue;
             }
             // A planned problem that has lasted too long is dated back to its start, and gets the usual advice in place
             // of "wait".
             let (since_ms, next_step) = if problem.is_planned {
                 let usual = SafetyProblem::new(*kind, subject, text);
-                (now_ms.saturating_sub(PLANNED_MS), usual.next_step)
+                (now_ms.saturating_sub(PLANNED_GRACE_MS), usual.next_step)
             } else {
                 (now_ms, next_step.clone())
             };
@@ -188,62 +168,41 @@ impl ProblemObserver {
             let add_text = |known: &mut Incident| known.text = format!("{}; {text}", known.text);
             present.entry((*kind, subject.clone())).and_modify(add_text).or_insert(first);
         }
-        // Mark all sightings as gone, and then replace those whose problem is present. They keep their start.
-        for sighting in self.sightings.values_mut() {
-            sighting.gone_ms.get_or_insert(now_ms);
-        }
-        for (key, incident) in present {
-            let previous = self.sightings.get(&key).and_then(|sighting| sighting.last.as_ref());
-            let since_ms = previous.map_or(incident.since_ms, |previous| previous.since_ms);
-            let last = Some(Incident { since_ms, ..incident });
-            self.sightings.insert(key, Sighting { last, gone_ms: None });
-        }
+        present
     }
 
     /// Opens an incident for each sighting that has none, and updates the text and level of those that are open.
-    fn begin_incidents(
+    fn open_or_update_incidents(
         &self,
         scope: ReportingScope,
         now_ms: i64,
         receivers: &[String],
         list: &mut IncidentList,
     ) {
-        for ((kind, subject), Sighting { last, gone_ms }) in &self.sightings {
-            let Some(seen) = last.as_ref().filter(|seen| scope.covers(seen.kind, seen.level))
-            else {
+        for ((kind, subject), sighting) in &self.sightings {
+            let Some(draft) = &sighting.draft else { continue };
+            if !scope.covers(draft.kind, draft.level) {
                 continue;
-            };
+            }
             // Even the shortest loss of a member is shown. A member that this process has never reached is not lost,
             // though: the connection may still be coming up.
-            let is_loss = *kind == ProblemKind::MemberLost && self.reached.contains(subject);
-            let is_brief =
-                !is_loss && distance_ms(gone_ms.unwrap_or(now_ms), seen.since_ms) < BRIEF_MS;
-            let entry = IncidentEntry { is_brief, ..seen.clone().into() }.for_receivers(receivers);
-            match list.find_open(seen.kind, subject) {
-                // The problem goes on. Add new receivers, show the incident once it is not brief, and renew its text.
-                Some(open) if gone_ms.is_none() => {
-                    let mut updated = open.clone().for_receivers(receivers);
-                    updated.is_brief &= is_brief;
-                    if is_outdated(open, seen, now_ms) {
-                        updated.incident =
-                            Incident { since_ms: open.incident.since_ms, ..entry.incident };
-                        // The newer description wins a merge, so this time must rise even if the clock is behind.
-                        updated.described_ms = now_ms.max(open.described_ms.saturating_add(1));
-                    }
+            let is_loss =
+                *kind == ProblemKind::MemberLost && self.reached_members.contains(subject);
+            let length_ms = distance_ms(sighting.gone_at_ms.unwrap_or(now_ms), draft.since_ms);
+            let is_hidden = !is_loss && length_ms < BRIEF_MS;
+
+            if let Some(open) = list.find_open(draft.kind, subject) {
+                if sighting.gone_at_ms.is_none() {
+                    let updated =
+                        brought_up_to_date(open, draft, is_hidden, now_ms).for_receivers(receivers);
                     if updated != *open {
                         list.merge([updated]);
                     }
                 }
-                // Under load, a member often lacks the newest content of large files for a moment.
-                None if is_brief && *kind == ProblemKind::FilesMissing => {}
-                // Open an incident. That includes a problem that has gone already, as one that this node saw before it
-                // became the leader, unless an ended incident covers it.
-                None if gone_ms.is_none()
-                    || list.last_end_ms(seen.kind, subject).is_none_or(|ms| ms < seen.since_ms) =>
-                {
-                    list.begin(entry);
-                }
-                _ => {}
+            } else if sighting.should_open(draft, is_hidden, list) {
+                list.begin(
+                    IncidentEntry { is_hidden, ..draft.clone().into() }.for_receivers(receivers),
+                );
             }
         }
     }
@@ -256,22 +215,64 @@ impl ProblemObserver {
             if let IncidentKind::Problem(kind) = incident.kind
                 && scope.may_end(kind)
             {
-                let unseen = Sighting { last: None, gone_ms: Some(now_ms) };
+                let unseen = Sighting { draft: None, gone_at_ms: Some(now_ms) };
                 self.sightings.entry((kind, incident.subject.clone())).or_insert(unseen);
             }
         }
     }
+
+    /// Drops the sightings of the problems that have been gone for [`SETTLE_MS`], and ends their incidents if `scope`
+    /// allows that.
+    fn end_gone_problems(
+        &mut self,
+        status: &Status,
+        scope: Option<ReportingScope>,
+        now_ms: i64,
+        list: &mut IncidentList,
+    ) {
+        self.sightings.retain(|(kind, subject), Sighting { gone_at_ms, .. }| {
+            let Some(gone_at_ms) = gone_at_ms else { return true };
+            let is_open = list.find_open(IncidentKind::Problem(*kind), subject).is_some();
+            // A masked problem may still exist, so its waiting time starts again.
+            if is_open && is_masked(*kind, subject, &status.safety.problems) {
+                *gone_at_ms = now_ms;
+            }
+            let has_ended = distance_ms(now_ms, *gone_at_ms) >= SETTLE_MS;
+            if has_ended && scope.is_some_and(|scope| scope.may_end(*kind)) {
+                list.end(IncidentKind::Problem(*kind), subject, *gone_at_ms);
+            }
+            !has_ended
+        });
+    }
 }
 
-/// Whether an open incident needs the description of `seen`: because the level is worse, or because the words have
+/// Returns a copy of an open incident that has the description of `draft` if its own is outdated. It stays hidden only
+/// with `is_hidden`.
+fn brought_up_to_date(
+    open: &IncidentEntry,
+    draft: &Incident,
+    is_hidden: bool,
+    now_ms: i64,
+) -> IncidentEntry {
+    let mut updated = open.clone();
+    updated.is_hidden &= is_hidden;
+    if is_outdated(open, draft, now_ms) {
+        updated.incident = Incident { since_ms: open.incident.since_ms, ..draft.clone() };
+        // The newer description wins a merge, so this time must rise even if the clock is behind.
+        updated.described_ms = now_ms.max(open.described_ms.saturating_add(1));
+    }
+    updated
+}
+
+/// Whether an open incident needs the description of `draft`: because the level is worse, or because the words have
 /// changed and the last change is not recent. A change of only the numbers in the text does not count.
-fn is_outdated(open: &IncidentEntry, seen: &Incident, now_ms: i64) -> bool {
+fn is_outdated(open: &IncidentEntry, draft: &Incident, now_ms: i64) -> bool {
     let words = |text: &str| one_line(text).replace(char::is_numeric, "");
-    seen.level > open.incident.level
-        || (seen.level == open.incident.level
+    draft.level > open.incident.level
+        || (draft.level == open.incident.level
             && distance_ms(now_ms, open.described_ms) >= DESCRIPTION_MS
-            && (words(&seen.text) != words(&open.incident.text)
-                || seen.next_step != open.incident.next_step))
+            && (words(&draft.text) != words(&open.incident.text)
+                || draft.next_step != open.incident.next_step))
 }
 
 /// Whether another problem of the same subject keeps this one from being seen. The full disk of a member that is down may
@@ -287,8 +288,7 @@ fn is_masked(kind: ProblemKind, subject: &str, problems: &[SafetyProblem]) -> bo
         );
         is_absence && other.kind != kind
     };
-    // The subject of a problem between members lists their names with "and".
-    let concerns = |other: &SafetyProblem| subject.split(" and ").any(|name| name == other.subject);
+    let concerns = |other: &SafetyProblem| members_in(subject).any(|name| name == other.subject);
     kind != MemberLost && problems.iter().any(|other| hides(other) && concerns(other))
 }
 

@@ -15,7 +15,7 @@ use litefs_py_config::Format;
 /// ntfy makes an attachment of a text of 4,096 bytes, and Telegram refuses more than 4,096 characters.
 const TEXT_BYTES_MAX: usize = 4000;
 
-/// Discord refuses more characters than this.
+/// Discord refuses more than 2,000 characters, and a text has no more characters than bytes.
 const DISCORD_BYTES_MAX: usize = 2000;
 
 /// An encoded word of RFC 2047 has at most 75 characters, which leaves room for this many bytes.
@@ -51,11 +51,9 @@ impl Post {
                 body: shortened(text, TEXT_BYTES_MAX),
                 ..Self::default()
             },
-            Format::Slack => Self::json(&json!({ "text": slack_text(&whole), "mrkdwn": false })),
+            Format::Slack => Self::json(&json!({ "text": chat_text(&whole), "mrkdwn": false })),
             // Mattermost ignores `mrkdwn` (its page "Slack compatibility").
-            Format::Mattermost => {
-                Self::json(&json!({ "text": markdown_text(&slack_text(&whole)) }))
-            }
+            Format::Mattermost => Self::json(&json!({ "text": markdown_text(&chat_text(&whole)) })),
             // Without `wait`, "a message that is not saved does not return an error" (Discord's "Execute Webhook").
             Format::Discord => Self {
                 query: vec![("wait", "true")],
@@ -80,12 +78,14 @@ impl Post {
     }
 }
 
-/// Escapes text for Slack, which reads `&`, `<` and `>` as markup, such as `<!channel>` (its page "Formatting message
+/// Escapes text for Slack and Mattermost.
+///
+/// Slack reads `&`, `<` and `>` as markup, such as `<!channel>` (its page "Formatting message
 /// text").
 ///
 /// Mattermost takes a word that begins with `@` for a mention, even after a backslash (`ProcessText` in its
 /// `mention_parser_standard.go`). A zero-width space ends that word.
-fn slack_text(text: &str) -> String {
+fn chat_text(text: &str) -> String {
     let mut escaped = String::new();
     let mut previous = ' ';
     for character in text.chars() {

@@ -6,11 +6,15 @@
 mod command;
 mod delivery;
 mod formats;
+mod heartbeat;
 mod message;
 mod schedule;
+mod series;
 #[cfg(test)]
 mod tests;
+mod topic;
 
 pub use delivery::{DeliveryError, call_heartbeat, deliver, read_url};
 pub use message::Message;
-pub use schedule::{MessageScheduler, Recipient, Topic};
+pub use schedule::{MessageScheduler, Recipient};
+pub use topic::Topic;
