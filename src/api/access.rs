@@ -3,9 +3,9 @@
 //! Each route names the [`Access`] that it needs. Whether that takes a bearer token depends on the listener:
 //!
 //! - The Unix socket needs none, because only root and the service's group can open it.
-//! - A loopback address needs none for requests that change nothing. For [`Access::Details`], the local user also has
-//!   to be root, or the user as whom the node runs.
-//! - Any other address needs one for everything but [`Access::Health`], and [`Access::Metrics`] if the setting
+//! - A loopback address needs one only for [`Access::Operator`], and for [`Access::Details`] unless the local user
+//!   is root, or the user as whom the node runs.
+//! - Any other address needs one for everything but [`Access::Public`], and [`Access::Metrics`] if the setting
 //!   `api.expose_metrics` is on.
 //!
 //! A valid token is either the one in the file `api.token_file`, or one of the [`Logins`].
@@ -75,7 +75,7 @@ impl ListenerKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     /// The health checks, and the web page as it is before it has loaded any data. Neither reveals anything.
-    Health,
+    Public,
     Metrics,
     /// The node's status, and waiting until the node has caught up with the leader. Neither changes anything. The
     /// handler removes the names of files that its [`Viewer`], the local user who is asking, may not learn.
@@ -83,7 +83,7 @@ pub(super) enum Access {
     /// Reports that change nothing, but may name any database or file.
     Details,
     /// Requests that change something, or return the data of a database.
-    Change,
+    Operator,
 }
 
 /// Decides on access for one listener.
@@ -114,11 +114,13 @@ impl AccessPolicy {
         // The first arm that fits decides. On loopback, a request with a foreign `Host` reaches the last arm, and so is
         // treated like one from the network.
         match (self.listener, access) {
-            (ListenerKind::Socket, _) | (_, Access::Health) => true,
+            (ListenerKind::Socket, _) | (_, Access::Public) => true,
             (ListenerKind::Loopback, Access::Details) if is_for_this_machine(headers) => {
                 Viewer::from_request(request).await == Viewer::Privileged
             }
-            (ListenerKind::Loopback, _) if is_for_this_machine(headers) => access != Access::Change,
+            (ListenerKind::Loopback, _) if is_for_this_machine(headers) => {
+                access != Access::Operator
+            }
             _ => access == Access::Metrics && self.expose_metrics.load(Ordering::Relaxed),
         }
     }
@@ -151,15 +153,15 @@ impl AccessPolicy {
     }
 
     /// Refuses a request that lacks `access`. Otherwise returns whether the client is an operator: one that would also
-    /// get [`Access::Change`], and so may see secrets in the answer.
+    /// get [`Access::Operator`], and so may see secrets in the answer.
     pub async fn admit(&self, access: Access, request: &Parts) -> Outcome<bool> {
         if let Some(refusal) = self.reason_to_refuse(access, request).await {
             return Err(refusal);
         }
-        let is_operator = access == Access::Change
+        let is_operator = access == Access::Operator
             || self.listener == ListenerKind::Socket
             || (bearer(&request.headers).is_some()
-                && self.reason_to_refuse(Access::Change, request).await.is_none());
+                && self.reason_to_refuse(Access::Operator, request).await.is_none());
         Ok(is_operator)
     }
 }
@@ -240,13 +242,13 @@ pub(super) fn bearer(headers: &HeaderMap) -> Option<String> {
 //     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"];
 requests! {
     /// Create a temporary token for this node
-    CreateLogin = create_login: POST "/logins", Change {} => Login [200: "The new token."];
+    CreateLogin = create_login: POST "/logins", Operator {} => Login [200: "The new token."];
 
     /// Check the token of this request
-    CheckLogin = current_login: GET "/logins/current", Change {} => LoginState [200: "The token is valid."];
+    CheckLogin = current_login: GET "/logins/current", Operator {} => LoginState [200: "The token is valid."];
 
     /// Revoke the token of this request, if it is a temporary one
-    EndLogin = end_login: DELETE "/logins/current", Change {} => LoginState [200: "A temporary token is no longer valid."];
+    EndLogin = end_login: DELETE "/logins/current", Operator {} => LoginState [200: "A temporary token is no longer valid."];
 }
 
 async fn create_login(_: CreateLogin, context: Context) -> Outcome<Login> {
@@ -265,7 +267,7 @@ pub struct LoginState {
     is_temporary: bool,
 }
 
-/// Says which kind of token the request has. One without a valid token has been refused already.
+/// Says which kind of token the request has. On the Unix socket, it may have none.
 async fn current_login(_: CheckLogin, Context { node, head, .. }: Context) -> Outcome<LoginState> {
     let is_temporary =
         bearer(&head.headers).is_some_and(|token| node.policy.logins.is_valid(&token));

@@ -21,7 +21,7 @@ requests! {
     ];
 
     /// Hand the leadership over to the named node, or to the most up-to-date one
-    SwitchOver = switchover: POST "/switchover", Change { timeout: Timeout, body: Json<SwitchoverBody> } => Switchover [
+    SwitchOver = switchover: POST "/switchover", Operator { timeout: Timeout, body: Json<SwitchoverBody> } => Switchover [
         200: "The node is the leader now.",
         202: "The node was asked to take over, but had not done so within the timeout.",
         412: "There is no such member, or it is already the leader.",
@@ -29,11 +29,11 @@ requests! {
     ];
 
     /// Compare a database on all nodes, byte by byte, while it is in use
-    CheckDatabase = check: POST "/check", Change { timeout: Timeout, body: Json<CheckBody> }
+    CheckDatabase = check: POST "/check", Operator { timeout: Timeout, body: Json<CheckBody> }
         => CheckedDatabase [200: "The result for each node."];
 
     /// Wait until every backup target has everything that is committed
-    BackUp = backup: POST "/backup", Change { timeout: Timeout, body: Json<BackupRequest> } => Vec<BackupStatus> [
+    BackUp = backup: POST "/backup", Operator { timeout: Timeout, body: Json<BackupRequest> } => Vec<BackupStatus> [
         200: "The targets are up to date.",
         412: "There is no target, or one fails.",
         503: "The backup is still under way, or there is no leader.",

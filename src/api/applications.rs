@@ -39,7 +39,7 @@ const LOG_LINES_MAX: u64 = 1000;
 const UNSUPPORTED: &str = "The node cannot run applications.";
 /// An application has *settled* when it is no longer starting or stopping: it runs, is stopped, has failed, or has no
 /// machine that could run it.
-const SETTLED: &str = "The application's status once it has settled or the timeout has passed, or null if it was forgotten.";
+const STATUS_AFTER_ACTION: &str = "The application's status once it has settled or the timeout has passed, or null if it was forgotten.";
 const AFTER_CHANGE: &str = "The applications after the change.";
 
 /// The errors of the requests that name an application.
@@ -48,7 +48,8 @@ const BY_NAME: [(u16, &str); 2] =
 
 // The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
 //     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"] + SHARED_STATUSES;
-// `Read` access is enough to see the status. `Change` needs a token or the Unix socket, and also protects secrets.
+// `Read` access is enough to see the status. `Operator` needs a token or the Unix socket. It is for changes, and for
+// answers that may contain secrets.
 requests! {
     // Requests of operators.
 
@@ -63,11 +64,11 @@ requests! {
     } => ApplicationStatus [200: "The application's status."] + BY_NAME;
 
     /// The releases of an application, whose commands may hold secrets
-    GetReleaseHistory = application_history: GET "/applications/{name}/history", Change { name: String }
+    GetReleaseHistory = application_history: GET "/applications/{name}/history", Operator { name: String }
         => ReleaseHistory [200: "The releases. There are none for an unknown application.", 412: UNSUPPORTED];
 
     /// The log of an application and its guard on one machine
-    GetApplicationLog = application_log: GET "/applications/{name}/log", Change {
+    GetApplicationLog = application_log: GET "/applications/{name}/log", Operator {
         name: String,
         /// The node on that machine. By default, it is the one that answers.
         node: Option<String>,
@@ -80,33 +81,33 @@ requests! {
     } => ApplicationLog [200: "The lines."] + BY_NAME;
 
     /// Move an application to another machine
-    MoveApplication = move_application: POST "/applications/{name}/move", Change {
+    MoveApplication = move_application: POST "/applications/{name}/move", Operator {
         name: String, timeout: Timeout, body: Json<MoveBody>,
-    } => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
+    } => Option<ApplicationStatus> [200: STATUS_AFTER_ACTION] + BY_NAME;
 
     /// Stop an application on all machines
-    StopApplication = stop_application: POST "/applications/{name}/stop", Change { name: String, timeout: Timeout }
-        => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
+    StopApplication = stop_application: POST "/applications/{name}/stop", Operator { name: String, timeout: Timeout }
+        => Option<ApplicationStatus> [200: STATUS_AFTER_ACTION] + BY_NAME;
 
     /// Start a stopped or failed application
-    StartApplication = start_application: POST "/applications/{name}/start", Change {
+    StartApplication = start_application: POST "/applications/{name}/start", Operator {
         name: String, timeout: Timeout, body: Json<StartBody>,
-    } => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
+    } => Option<ApplicationStatus> [200: STATUS_AFTER_ACTION] + BY_NAME;
 
     /// Restart each instance of an application on its machine
-    RestartApplication = restart_application: POST "/applications/{name}/restart", Change { name: String, timeout: Timeout }
-        => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
+    RestartApplication = restart_application: POST "/applications/{name}/restart", Operator { name: String, timeout: Timeout }
+        => Option<ApplicationStatus> [200: STATUS_AFTER_ACTION] + BY_NAME;
 
     /// Forget an application, and keep its files
-    ForgetApplication = forget_application: DELETE "/applications/{name}", Change { name: String, timeout: Timeout }
-        => Option<ApplicationStatus> [200: SETTLED] + BY_NAME;
+    ForgetApplication = forget_application: DELETE "/applications/{name}", Operator { name: String, timeout: Timeout }
+        => Option<ApplicationStatus> [200: STATUS_AFTER_ACTION] + BY_NAME;
 
     /// Move all applications and the leadership off a member
-    Drain = drain: POST "/members/{name}/drain", Change { name: String, timeout: Timeout }
+    Drain = drain: POST "/members/{name}/drain", Operator { name: String, timeout: Timeout }
         => Vec<ApplicationStatus> [200: AFTER_CHANGE] + BY_NAME;
 
     /// Let a member run applications again
-    Undrain = undrain: DELETE "/members/{name}/drain", Change { name: String, timeout: Timeout }
+    Undrain = undrain: DELETE "/members/{name}/drain", Operator { name: String, timeout: Timeout }
         => Vec<ApplicationStatus> [200: AFTER_CHANGE] + BY_NAME;
 
     // Requests of the commands that change an application.
@@ -117,10 +118,10 @@ requests! {
     // restore in progress. Each of its steps is logged, and its result is a *release* in the application's history.
 
     /// For litefs-py app: the definitions that root has approved, by application
-    ListApprovals = approvals: GET "/approvals", Change {} => Approvals [200: "The approvals.", 412: UNSUPPORTED];
+    ListApprovals = approvals: GET "/approvals", Operator {} => Approvals [200: "The approvals.", 412: UNSUPPORTED];
 
     /// For litefs-py app remove: end the approval of an application, which all machines then remove
-    WithdrawApproval = withdraw_approval: DELETE "/approvals/{name}", Change {
+    WithdrawApproval = withdraw_approval: DELETE "/approvals/{name}", Operator {
         name: String,
         /// The revision of the present approval.
         revision: u64,
@@ -129,11 +130,11 @@ requests! {
     } => Approvals [200: "The approvals after the change."] + BY_NAME;
 
     /// The additions, updates, rollbacks and restores that are under way, by application
-    ListOperations = operations: GET "/operations", Change {}
+    ListOperations = operations: GET "/operations", Operator {}
         => BTreeMap<String, OperationStatus> [200: "The operations.", 412: UNSUPPORTED];
 
     /// For litefs-py app and restore: take one step of an operation
-    Operate = operate_on_application: POST "/applications/{name}/operation", Change {
+    Operate = operate_on_application: POST "/applications/{name}/operation", Operator {
         name: String, timeout: Timeout, body: Json<OperationRequest>,
     } => ReleaseHistory [200: "The history after the step."] + BY_NAME;
 
@@ -145,19 +146,19 @@ requests! {
     // safe.
 
     /// For litefs-py run: report on this machine's instance, and renew its lease
-    ReportInstance = report_application: POST "/applications/{name}/reports", Change { name: String, body: Json<GuardReport> }
+    ReportInstance = report_application: POST "/applications/{name}/reports", Operator { name: String, body: Json<GuardReport> }
         => GuardAnswer [200: "The leader's answer."] + BY_NAME;
 
     /// For litefs-py run: wait until a quorum has the changes before an answer
-    SettleChanges = settle_application: POST "/applications/{name}/syncs", Change { name: String, body: Json<SettleRequest> }
+    SettleChanges = settle_application: POST "/applications/{name}/syncs", Operator { name: String, body: Json<SettleRequest> }
         => Settled [200: "A quorum has them."] + BY_NAME;
 
     /// For litefs-py run: wait until this node shows all that is committed in an application's directory
-    AwaitCommits = await_application_commits: POST "/applications/{name}/barrier", Change { name: String }
+    AwaitCommits = await_application_commits: POST "/applications/{name}/barrier", Operator { name: String }
         => () [200: "The node shows it."] + BY_NAME;
 
     /// For litefs-py run: with Upgrade: litefs-py-chunks, turn this connection into one to the instance
-    ConnectToInstance = connect_to_application: POST "/applications/{name}/connections", Change {
+    ConnectToInstance = connect_to_application: POST "/applications/{name}/connections", Operator {
         name: String,
         /// The epoch of the instance.
         epoch: u64,
@@ -166,7 +167,7 @@ requests! {
     } => Upgraded [101: "The instance has accepted the connection."] + BY_NAME;
 
     /// For litefs-py app exec: with Upgrade: tcp, turn this connection into one to a new command
-    ExecInInstance = exec_in_application: POST "/applications/{name}/commands", Change {
+    ExecInInstance = exec_in_application: POST "/applications/{name}/commands", Operator {
         name: String,
         /// The epoch of the instance.
         epoch: u64,
@@ -203,7 +204,7 @@ impl From<ApplicationError> for Rejection {
 
 impl Context {
     /// Returns the node's service for applications, which it lacks with LiteFS as its engine.
-    fn service(&self) -> Outcome<&dyn Applications> {
+    fn applications(&self) -> Outcome<&dyn Applications> {
         self.node
             .applications
             .as_deref()
@@ -213,15 +214,17 @@ impl Context {
 
 /// The result of a handler that waits until the application is no longer starting or stopping. `None` means that the
 /// cluster has forgotten the application, that is, removed it from its state.
-type SettledStatus = Outcome<Option<ApplicationStatus>>;
+type StatusAfterAction = Outcome<Option<ApplicationStatus>>;
 
 async fn applications(_: ListApplications, context: Context) -> Outcome<Vec<ApplicationStatus>> {
     context.redact(context.node.engine.status().applications).await
 }
 
 async fn application(request: GetApplication, context: Context) -> Outcome<ApplicationStatus> {
-    let status =
-        context.service()?.watch(&request.name, request.after.unwrap_or(0), WATCH_TIME).await?;
+    let status = context
+        .applications()?
+        .watch(&request.name, request.after.unwrap_or(0), WATCH_TIME)
+        .await?;
     context.redact(status).await
 }
 
@@ -229,7 +232,7 @@ async fn application_history(
     request: GetReleaseHistory,
     context: Context,
 ) -> Outcome<ReleaseHistory> {
-    Ok(context.service()?.history(&request.name))
+    Ok(context.applications()?.history(&request.name))
 }
 
 async fn application_log(request: GetApplicationLog, context: Context) -> Outcome<ApplicationLog> {
@@ -244,71 +247,77 @@ async fn application_log(request: GetApplicationLog, context: Context) -> Outcom
         return Err(Rejection::bad_request("give either after or before"));
     }
     let request = LogRequest { after, before, lines: lines as usize };
-    Ok(context.service()?.log(&name, node.as_deref(), request).await?)
+    Ok(context.applications()?.log(&name, node.as_deref(), request).await?)
 }
 
-async fn move_application(request: MoveApplication, context: Context) -> SettledStatus {
+async fn move_application(request: MoveApplication, context: Context) -> StatusAfterAction {
     let action = ApplicationAction::Move { to: request.body.0.to };
-    Ok(context.service()?.act(&request.name, action, request.timeout.0).await?)
+    Ok(context.applications()?.act(&request.name, action, request.timeout.0).await?)
 }
 
-async fn stop_application(request: StopApplication, context: Context) -> SettledStatus {
-    Ok(context.service()?.act(&request.name, ApplicationAction::Stop, request.timeout.0).await?)
+async fn stop_application(request: StopApplication, context: Context) -> StatusAfterAction {
+    Ok(context
+        .applications()?
+        .act(&request.name, ApplicationAction::Stop, request.timeout.0)
+        .await?)
 }
 
-async fn start_application(request: StartApplication, context: Context) -> SettledStatus {
+async fn start_application(request: StartApplication, context: Context) -> StatusAfterAction {
     let action = ApplicationAction::Start { reset_version: request.body.reset_version };
-    Ok(context.service()?.act(&request.name, action, request.timeout.0).await?)
+    Ok(context.applications()?.act(&request.name, action, request.timeout.0).await?)
 }
 
-async fn restart_application(request: RestartApplication, context: Context) -> SettledStatus {
-    Ok(Some(context.service()?.restart(&request.name, request.timeout.0).await?))
+async fn restart_application(request: RestartApplication, context: Context) -> StatusAfterAction {
+    Ok(Some(context.applications()?.restart(&request.name, request.timeout.0).await?))
 }
 
-async fn forget_application(request: ForgetApplication, context: Context) -> SettledStatus {
-    Ok(context.service()?.act(&request.name, ApplicationAction::Forget, request.timeout.0).await?)
+async fn forget_application(request: ForgetApplication, context: Context) -> StatusAfterAction {
+    Ok(context
+        .applications()?
+        .act(&request.name, ApplicationAction::Forget, request.timeout.0)
+        .await?)
 }
 
 async fn drain(request: Drain, context: Context) -> Outcome<Vec<ApplicationStatus>> {
-    Ok(context.service()?.drain(&request.name, request.timeout.0).await?)
+    Ok(context.applications()?.drain(&request.name, request.timeout.0).await?)
 }
 
 async fn undrain(request: Undrain, context: Context) -> Outcome<Vec<ApplicationStatus>> {
-    Ok(context.service()?.undrain(&request.name, request.timeout.0).await?)
+    Ok(context.applications()?.undrain(&request.name, request.timeout.0).await?)
 }
 
 async fn approvals(_: ListApprovals, context: Context) -> Outcome<Approvals> {
-    Ok(context.service()?.approvals().await?)
+    Ok(context.applications()?.approvals().await?)
 }
 
 async fn withdraw_approval(request: WithdrawApproval, context: Context) -> Outcome<Approvals> {
-    Ok(context.service()?.withdraw(request.name, request.revision, request.ticket).await?)
+    Ok(context.applications()?.withdraw(request.name, request.revision, request.ticket).await?)
 }
 
 async fn operations(
     _: ListOperations,
     context: Context,
 ) -> Outcome<BTreeMap<String, OperationStatus>> {
-    Ok(context.service()?.operations())
+    Ok(context.applications()?.operations())
 }
 
 async fn operate_on_application(request: Operate, context: Context) -> Outcome<ReleaseHistory> {
     let Operate { name, timeout, body: Json(step) } = request;
     check_name(&name).and_then(|()| step.action.check()).map_err(Rejection::bad_request)?;
-    Ok(context.service()?.operate(&name, step, timeout.0).await?)
+    Ok(context.applications()?.operate(&name, step, timeout.0).await?)
 }
 
 async fn report_application(request: ReportInstance, context: Context) -> Outcome<GuardAnswer> {
     request.body.check(&request.name).map_err(Rejection::bad_request)?;
-    Ok(context.service()?.report(&request.name, request.body.0).await?)
+    Ok(context.applications()?.report(&request.name, request.body.0).await?)
 }
 
 async fn settle_application(request: SettleChanges, context: Context) -> Outcome<Settled> {
-    Ok(context.service()?.settle(request.body.0).await?)
+    Ok(context.applications()?.settle(request.body.0).await?)
 }
 
 async fn await_application_commits(request: AwaitCommits, context: Context) -> Outcome<()> {
-    Ok(context.service()?.barrier(&request.name).await?)
+    Ok(context.applications()?.barrier(&request.name).await?)
 }
 
 /// Turns the connection into a tunnel, through which a guard forwards one client to the instance on another machine.
@@ -326,7 +335,7 @@ async fn connect_to_application(
     let client = context.header(HeaderName::from_static(TUNNEL_CLIENT)).parse().ok();
     let wanted =
         TunnelRequest { epoch: request.epoch, port: request.port.unwrap_or(0) as usize, client };
-    let Tunnel { stream, permit } = context.service()?.connect(&request.name, wanted).await?;
+    let Tunnel { stream, permit } = context.applications()?.connect(&request.name, wanted).await?;
     Ok(upgrade(context, CHUNKED_TUNNEL, stream, permit))
 }
 
@@ -334,7 +343,8 @@ async fn exec_in_application(
     request: ExecInInstance,
     context: Context,
 ) -> Outcome<Reply<Upgraded>> {
-    let stream = context.service()?.exec(&request.name, request.epoch, &request.ticket).await?;
+    let stream =
+        context.applications()?.exec(&request.name, request.epoch, &request.ticket).await?;
     Ok(upgrade(context, "tcp", stream, ()))
 }
 

@@ -23,7 +23,7 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::field::Outgoing;
 use crate::node::ByteStream;
-use crate::request::{AnswerTime, Request, Upgraded};
+use crate::request::{Request, TimeLimit, Upgraded};
 use crate::transfer::SqliteFile;
 use litefs_py_base::ShortPath;
 use litefs_py_base::applications::TUNNEL_CLIENT;
@@ -117,9 +117,9 @@ impl Client {
         &self,
         request: &R,
     ) -> Result<Received<R::Answer>, ClientError> {
-        let time = match R::DURATION {
-            AnswerTime::Short => READ_TIMEOUT,
-            AnswerTime::Long => CHANGE_TIMEOUT,
+        let time = match R::TIME_LIMIT {
+            TimeLimit::Short => READ_TIMEOUT,
+            TimeLimit::Long => CHANGE_TIMEOUT,
         };
         self.receive_within(request, time).await
     }

@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::context::{Context, Outcome, Rejection};
-use crate::request::{INFORMATION, requests};
+use crate::request::{USUAL_MEANING, requests};
 use litefs_py_config::{ChangeError, ConfigView};
 
 requests! {
     /// The running configuration, and where its values come from
-    GetConfig = config: GET "/config", Read {} => ConfigView [200: INFORMATION];
+    GetConfig = config: GET "/config", Read {} => ConfigView [200: USUAL_MEANING];
 
     /// Change settings while the node runs; either all changes apply or none
-    ChangeConfig = change_config: PATCH "/config", Change {
+    ChangeConfig = change_config: PATCH "/config", Operator {
         /// Change backup.*, webhooks, notify and heartbeat on all nodes, also on those that are down or join later.
         everywhere: bool,
         body: Json<ConfigPatch>,

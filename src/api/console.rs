@@ -1,16 +1,18 @@
 //! The HTTP requests behind the web page and the diagnostic commands: the reports of all members, the history of
 //! incidents, test notifications, the findings of `litefs-py doctor`, and restores from the backup.
 //!
-//! The handlers pass the request to the node's [`Console`](crate::Console), and choose the status code. A *target* is a
-//! bucket or a directory that holds the backup. If only the node may read such a directory, `litefs-py restore` reads it
-//! through the last two requests.
+//! The handlers pass the request to the node's [`Console`](crate::Console), and choose the status code:
+//! [`Rejection::refused`] is 412.
+//!
+//! A *target* is a bucket or a directory that holds the backup. If only the node may read such a directory,
+//! `litefs-py restore` reads it through the last two requests.
 
 use axum::Json;
 use axum::http::StatusCode;
 
 use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::field::Timeout;
-use crate::request::{Body, Content, INFORMATION, requests};
+use crate::request::{Body, Content, USUAL_MEANING, requests};
 use litefs_py_base::console::{
     BackupContents, Check, ContentsRequest, Incident, ReportedNode, RestoreNote, RestoreRequest,
     RestoreStatus, TestDelivery,
@@ -21,25 +23,25 @@ const UNREADABLE: &str = "The node has no such target, or cannot read it.";
 
 // The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
 //     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"];
-// `Change` access needs a token or the Unix socket. `Details` is for requests that change nothing but may name any file,
-// and is also open to root on a loopback address. `Long` gives a `GET` the longer time limit.
+// `Operator` access is for changes and for reading the backup, and needs a token or the Unix socket. `Details` is for
+// reports that may name any file, and is also open to root on a loopback address. `LongTimeLimit` is for a slow `GET`.
 requests! {
     /// The report of each member about itself
-    ListNodes = nodes: GET "/nodes", Details {} => Vec<ReportedNode> [200: INFORMATION];
+    ListNodes = nodes: GET "/nodes", Details {} => Vec<ReportedNode> [200: USUAL_MEANING];
 
     /// The cluster's problems, failovers, releases and restores, oldest first
-    ListIncidents = incidents: GET "/incidents", Details {} => Vec<Incident> [200: INFORMATION];
+    ListIncidents = incidents: GET "/incidents", Details {} => Vec<Incident> [200: USUAL_MEANING];
 
     /// Add a restore to the history, as litefs-py restore does
-    NoteRestore = note_restore: POST "/incidents/restores", Change { body: Json<RestoreNote> }
+    NoteRestore = note_restore: POST "/incidents/restores", Operator { body: Json<RestoreNote> }
         => Incident [200: "The new incident."];
 
     /// Have every node send a test message to each receiver
-    TestNotify = test_notify: POST "/notify/test", Change {}
+    TestNotify = test_notify: POST "/notify/test", Operator {}
         => Vec<TestDelivery> [200: "The outcomes, which may be failures."];
 
     /// What litefs-py doctor finds on this machine
-    RunDoctor = doctor: GET "/doctor", Details {} => Vec<Check> [200: INFORMATION];
+    RunDoctor = doctor: GET "/doctor", Details {} => Vec<Check> [200: USUAL_MEANING];
 
     /// Whether the cluster can do without a member now
     CanStop = can_stop: GET "/members/{name}/can-stop", Details {
@@ -49,10 +51,10 @@ requests! {
     } => StopCheck [200: "The answer, which may be no.", 404: "There is no such member."];
 
     /// The last restore that this node began
-    GetLastRestore = last_restore: GET "/restore", Details {} => Option<RestoreStatus> [200: INFORMATION];
+    GetLastRestore = last_restore: GET "/restore", Details {} => Option<RestoreStatus> [200: USUAL_MEANING];
 
     /// Restore a database, a file or a directory from the backup into the cluster
-    Restore = restore: POST "/restore", Change { timeout: Timeout, body: Json<RestoreRequest> } => RestoreStatus [
+    Restore = restore: POST "/restore", Operator { timeout: Timeout, body: Json<RestoreRequest> } => RestoreStatus [
         200: "The restore is complete.",
         202: "The restore is still running. GET /restore reports its outcome.",
         409: "This node runs another restore.",
@@ -60,7 +62,7 @@ requests! {
     ];
 
     /// List what a path held at some time
-    ListBackupContents = backup_contents: GET "/backup/contents", Change, Long {
+    ListBackupContents = backup_contents: GET "/backup/contents", Operator, LongTimeLimit {
         /// A database, a file or a directory. The default is the whole mount.
         path: Option<String>,
         /// A time such as 2026-11-29T12:00:00Z or 10m, or the name of a restore point. The default is the newest state.
@@ -70,7 +72,7 @@ requests! {
     } => BackupContents [200: "The contents of the path.", 412: "The backup has nothing there, or cannot be read."];
 
     /// For litefs-py restore: list a directory of a backup target
-    ListBackupDirectory = backup_directory: GET "/backup/directory", Change {
+    ListBackupDirectory = backup_directory: GET "/backup/directory", Operator {
         /// The file:// URL of one of the node's targets.
         target: String,
         /// A path in that target.
@@ -78,7 +80,7 @@ requests! {
     } => Vec<String> [200: "The sorted names.", 412: UNREADABLE];
 
     /// For litefs-py restore: read a piece of a file of a backup target
-    ReadBackupFile = backup_file: GET "/backup/file", Change {
+    ReadBackupFile = backup_file: GET "/backup/file", Operator {
         /// The file:// URL of one of the node's targets.
         target: String,
         /// A path in that target.

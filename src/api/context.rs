@@ -24,7 +24,7 @@ use crate::access::{Access, AccessPolicy};
 use crate::events::Streams;
 use crate::field::Incoming;
 use crate::node::{Applications, Console, Engine};
-use crate::request::{AnswerTime, Content, Route};
+use crate::request::{Content, Route, TimeLimit};
 use crate::viewer::{Redact, Viewer};
 use litefs_py_base::transfer::PIECE_MAX;
 
@@ -88,9 +88,9 @@ impl Context {
 
 /// Answers a request. If that takes longer than its route allows, the answer is 503, so that no request hangs.
 pub(crate) async fn answer(node: Arc<ListenerState>, route: &Route, request: Request) -> Response {
-    let limit = match route.duration {
-        AnswerTime::Short => SHORT_TIMEOUT,
-        AnswerTime::Long => LONG_TIMEOUT,
+    let limit = match route.time_limit {
+        TimeLimit::Short => SHORT_TIMEOUT,
+        TimeLimit::Long => LONG_TIMEOUT,
     };
     let (mut head, body) = request.into_parts();
     let handle = async {
@@ -127,7 +127,7 @@ async fn read_parameters(route: &Route, head: &mut Parts) -> Outcome<Vec<(String
     known.sort_unstable();
     let Query(query) =
         Query::<Vec<(String, String)>>::try_from_uri(&head.uri).map_err(Rejection::bad_request)?;
-    if route.access != Access::Health
+    if route.access != Access::Public
         && let Some((name, _)) = query.iter().find(|(name, _)| !known.contains(&name.as_str()))
     {
         let why = format!("there is no parameter {name:?}; there are {}", known.join(", "));

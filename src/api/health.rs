@@ -35,38 +35,37 @@ const ALIASES: [(&str, &str, &str); 3] = [
 
 // The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
 //     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"];
-// `Health` appears three times in each: as the access, which needs no token, as the type of the answer with 200, and as
-// the type of the answer with 503, which would otherwise be an error message.
+// `Public` access needs no token. `=> Health` gives the status 503 that body, in place of an error message.
 requests! {
     /// The same as /primary, as in Patroni; a browser is redirected to /ui
-    CheckRoot = root: GET "/", Health {} => Health [200: PASSED, 503: FAILED => Health];
+    CheckRoot = root: GET "/", Public {} => Health [200: PASSED, 503: FAILED => Health];
 
     /// Whether this node is the leader and has a quorum
-    CheckPrimary = primary: GET "/primary", Health {} => Health [200: PASSED, 503: FAILED => Health];
+    CheckPrimary = primary: GET "/primary", Public {} => Health [200: PASSED, 503: FAILED => Health];
 
     /// Whether this node serves reads and is not the leader
-    CheckReplica = replica: GET "/replica", Health {
+    CheckReplica = replica: GET "/replica", Public {
         /// The largest acceptable lag, as a duration. A number without a unit means milliseconds.
         lag: Option<Lag>,
     } => Health [200: PASSED, 503: FAILED => Health];
 
     /// Whether this node serves reads, in any role
-    CheckReadOnly = read_only: GET "/read-only", Health {
+    CheckReadOnly = read_only: GET "/read-only", Public {
         /// The largest acceptable lag, as a duration. A number without a unit means milliseconds.
         lag: Option<Lag>,
     } => Health [200: PASSED, 503: FAILED => Health];
 
     /// Whether this node's mount is up
-    CheckHealth = health: GET "/health", Health {} => Health [200: PASSED, 503: FAILED => Health];
+    CheckHealth = health: GET "/health", Public {} => Health [200: PASSED, 503: FAILED => Health];
 
     /// Whether the whole cluster is safe, for monitors
-    CheckSafety = safe: GET "/safe", Health {} => Health [200: PASSED, 503: FAILED => Health];
+    CheckSafety = safe: GET "/safe", Public {} => Health [200: PASSED, 503: FAILED => Health];
 
     /// Whether this process works; restart it on 503
-    CheckLiveness = liveness: GET "/liveness", Health {} => Health [200: PASSED, 503: FAILED => Health];
+    CheckLiveness = liveness: GET "/liveness", Public {} => Health [200: PASSED, 503: FAILED => Health];
 
     /// Whether this node is ready for requests
-    CheckReadiness = readiness: GET "/readiness", Health {
+    CheckReadiness = readiness: GET "/readiness", Public {
         /// The largest acceptable lag, as a duration. A number without a unit means milliseconds.
         lag: Option<Lag>,
     } => Health [200: PASSED, 503: FAILED => Health];

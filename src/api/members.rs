@@ -36,57 +36,57 @@ const BY_LEADER: [(u16, &str); 6] = [
 
 // The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
 //     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"] + SHARED_STATUSES;
-// `Change` access needs a token or the Unix socket. `[] + BY_LEADER` means that the statuses are only the shared ones.
+// `Operator` access needs a token or the Unix socket. `[] + BY_LEADER` means that the statuses are only the shared ones.
 requests! {
     /// The members, as this node sees them
     ListMembers = members: GET "/members", Read {} => Vec<MemberStatus> [200: "The members."];
 
     /// Add a node that has a certificate already
-    AddMember = add_member: POST "/members", Change { body: Json<AddBody>, timeout: Timeout }
+    AddMember = add_member: POST "/members", Operator { body: Json<AddBody>, timeout: Timeout }
         => Told [] + BY_LEADER;
 
     /// Remove a node, whether it is running or not
-    RemoveMember = remove_member: DELETE "/members/{name}", Change { name: String, timeout: Timeout }
+    RemoveMember = remove_member: DELETE "/members/{name}", Operator { name: String, timeout: Timeout }
         => Told [] + BY_LEADER;
 
     /// Make a learner a voter
-    PromoteMember = promote_member: POST "/members/{name}/promote", Change { name: String, timeout: Timeout }
+    PromoteMember = promote_member: POST "/members/{name}/promote", Operator { name: String, timeout: Timeout }
         => Told [] + BY_LEADER;
 
     /// Make a voter a learner
-    DemoteMember = demote_member: POST "/members/{name}/demote", Change { name: String, timeout: Timeout }
+    DemoteMember = demote_member: POST "/members/{name}/demote", Operator { name: String, timeout: Timeout }
         => Told [] + BY_LEADER;
 
     /// Change a node's address
-    SetMemberAddress = set_member_address: POST "/members/{name}/address", Change { name: String, body: Json<AddressBody>, timeout: Timeout }
+    SetMemberAddress = set_member_address: POST "/members/{name}/address", Operator { name: String, body: Json<AddressBody>, timeout: Timeout }
         => Told [] + BY_LEADER;
 
     /// Add a witness, or change its address
-    AddWitness = add_witness: POST "/witness", Change { body: Json<WitnessBody>, timeout: Timeout }
+    AddWitness = add_witness: POST "/witness", Operator { body: Json<WitnessBody>, timeout: Timeout }
         => Told [] + BY_LEADER;
 
     /// Remove the witness
-    RemoveWitness = remove_witness: DELETE "/witness", Change { timeout: Timeout } => Told [] + BY_LEADER;
+    RemoveWitness = remove_witness: DELETE "/witness", Operator { timeout: Timeout } => Told [] + BY_LEADER;
 
     /// The tokens, without their secrets
-    ListTokens = tokens: GET "/tokens", Change { timeout: Timeout } => Told [] + BY_LEADER;
+    ListTokens = tokens: GET "/tokens", Operator { timeout: Timeout } => Told [] + BY_LEADER;
 
     /// Create a token that lets one node join
-    CreateToken = create_token: POST "/tokens", Change { body: Json<TokenBody>, timeout: Timeout }
+    CreateToken = create_token: POST "/tokens", Operator { body: Json<TokenBody>, timeout: Timeout }
         => Told [] + BY_LEADER;
 
     /// Revoke a token
-    RevokeToken = revoke_token: DELETE "/tokens/{id}", Change { id: String, timeout: Timeout }
+    RevokeToken = revoke_token: DELETE "/tokens/{id}", Operator { id: String, timeout: Timeout }
         => Told [] + BY_LEADER;
 
     /// The progress of a CA rotation, and the members that it waits for
-    GetCaStatus = ca: GET "/ca", Change { timeout: Timeout } => Told [] + BY_LEADER;
+    GetCaStatus = ca: GET "/ca", Operator { timeout: Timeout } => Told [] + BY_LEADER;
 
     /// Replace the CA while the cluster runs
-    RotateCa = rotate_ca: POST "/ca/rotate", Change { timeout: Timeout } => Told [] + BY_LEADER;
+    RotateCa = rotate_ca: POST "/ca/rotate", Operator { timeout: Timeout } => Told [] + BY_LEADER;
 
     /// Pack and rebuild an old tree; repeat the request until it answers done
-    UpgradeFiles = upgrade_files: POST "/files/upgrade", Change { timeout: Timeout } => Told [] + BY_LEADER;
+    UpgradeFiles = upgrade_files: POST "/files/upgrade", Operator { timeout: Timeout } => Told [] + BY_LEADER;
 }
 
 // The body of `POST /members`.

@@ -22,7 +22,7 @@ use prometheus_client::registry::Registry;
 
 use crate::context::{Context, Outcome, Rejection, Reply};
 use crate::node::Engine;
-use crate::request::{Body, Content, INFORMATION, requests};
+use crate::request::{Body, Content, USUAL_MEANING, requests};
 use crate::viewer::Viewer;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_base::engine::{
@@ -42,7 +42,7 @@ const DATABASES_MAX: usize = 1000;
 // Declares the route, its handler `metrics`, the kind of access that it needs (`Metrics`), and its answer.
 requests! {
     /// Metrics for Prometheus, in OpenMetrics if the client accepts it
-    GetMetrics = metrics: GET "/metrics", Metrics {} => MetricsText [200: INFORMATION];
+    GetMetrics = metrics: GET "/metrics", Metrics {} => MetricsText [200: USUAL_MEANING];
 }
 
 /// The answer with the metrics.

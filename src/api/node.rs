@@ -36,8 +36,8 @@ use litefs_py_config::{ChangeError, ConfigView};
 
 /// The replication engine of this node.
 ///
-/// Methods that do not return [`BoxedFuture`] answer from memory, because health checks call them. The others return
-/// within their `timeout`.
+/// Methods that do not return [`BoxedFuture`] answer from memory unless they mention the disk, because health checks call
+/// them. Those that take a `timeout` return within it.
 ///
 /// The supertrait [`Transfers`] has the imports and exports of databases.
 pub trait Engine: Transfers {
@@ -103,7 +103,8 @@ pub trait Engine: Transfers {
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Vec<BackupStatus>, BackupRefusal>>;
 
-    /// Like [`Self::change_config`], and changes the shared settings on all nodes. By default, there is only this node.
+    /// Like [`Self::change_config`], but changes `backup.*`, `webhooks`, `notify` and `heartbeat` on all nodes. By default,
+    /// there is only this node.
     fn change_config_everywhere(
         &self,
         patch: serde_json::Value,
@@ -141,7 +142,8 @@ pub trait Console: Send + Sync {
     /// What `litefs-py doctor` finds on this machine.
     fn doctor(&self) -> BoxedFuture<'_, Result<Vec<Check>, Unavailable>>;
 
-    /// Begins a restore, and waits for its end. After `timeout`, the restore continues in the background.
+    /// Begins a restore, and waits for its end. After `timeout`, the restore continues in the background. The error means
+    /// that another restore is running.
     fn restore(
         &self,
         request: RestoreRequest,
@@ -209,59 +211,44 @@ type Outcome<'a, T> = BoxedFuture<'a, Result<T, ApplicationError>>;
 /// processes there. The leader gives a machine the right to run an instance, and the *epoch* is the serial number of
 /// that right.
 ///
-/// In all methods, `name` is the application's. Each returns within a few seconds, or within its `time`.
+/// In all methods, `name` is the application's. Each returns within a few seconds, or within its `timeout`.
 pub trait Applications: Send + Sync {
-    /// Returns the status as soon as the log index of its last change is above `after`, and at the latest after `time`.
+    // The commands of operators.
+
+    /// Returns the status as soon as the log index of its last change is above `after`, and at the latest after `timeout`.
     fn watch<'a>(
         &'a self,
         name: &'a str,
         after: u64,
-        time: Duration,
+        timeout: Duration,
     ) -> Outcome<'a, ApplicationStatus>;
 
     /// Moves, stops, starts or forgets the application, and waits until it is no longer starting or stopping. Returns
     /// `None` if it was forgotten, which removes it from the cluster's state.
+    // RENAME act -> apply_action
     fn act<'a>(
         &'a self,
         name: &'a str,
         action: ApplicationAction,
-        time: Duration,
+        timeout: Duration,
     ) -> Outcome<'a, Option<ApplicationStatus>>;
 
-    /// Returns the application's *releases*, one for each addition, update, rollback or restore that it has had. There
-    /// are none if it does not exist.
-    fn history(&self, name: &str) -> ReleaseHistory;
-
-    /// Returns the *operations*, which are the additions, updates, rollbacks and restores in progress, by application.
-    fn operations(&self) -> BTreeMap<String, OperationStatus>;
-
-    /// Records a step of an operation. The step that pauses the application also waits until it has stopped.
-    fn operate<'a>(
-        &'a self,
-        name: &'a str,
-        request: OperationRequest,
-        time: Duration,
-    ) -> Outcome<'a, ReleaseHistory>;
+    /// Stops each instance in turn and starts it again on its machine, and waits until it is ready.
+    fn restart<'a>(&'a self, name: &'a str, timeout: Duration) -> Outcome<'a, ApplicationStatus>;
 
     /// Moves all applications and the leadership off a member.
-    fn drain<'a>(&'a self, member: &'a str, time: Duration) -> Outcome<'a, Vec<ApplicationStatus>>;
+    fn drain<'a>(
+        &'a self,
+        member: &'a str,
+        timeout: Duration,
+    ) -> Outcome<'a, Vec<ApplicationStatus>>;
 
     /// Lets a drained member run applications again.
     fn undrain<'a>(
         &'a self,
         member: &'a str,
-        time: Duration,
+        timeout: Duration,
     ) -> Outcome<'a, Vec<ApplicationStatus>>;
-
-    /// Takes a guard's regular report, and returns whether it may run the application.
-    fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
-
-    /// Waits until this node's mount has all that is committed in the application's directory.
-    fn barrier<'a>(&'a self, name: &'a str) -> Outcome<'a, ()>;
-
-    /// Waits until a quorum has an application's changes up to the one that `request` names. An application may commit
-    /// without waiting for a quorum, because its guard holds its responses back from the clients until this returns.
-    fn settle(&self, request: SettleRequest) -> Outcome<'_, Settled>;
 
     /// Reads the application's log on the machine of a member. By default, that is this machine.
     fn log<'a>(
@@ -271,6 +258,33 @@ pub trait Applications: Send + Sync {
         request: LogRequest,
     ) -> Outcome<'a, ApplicationLog>;
 
+    /// Connects to the process that runs a command inside the instance of `epoch`, for `litefs-py app exec`. `ticket`
+    /// proves that the client is root, as in [`Self::withdraw_approval`].
+    fn exec<'a>(
+        &'a self,
+        name: &'a str,
+        epoch: u64,
+        ticket: &'a str,
+    ) -> Outcome<'a, Box<dyn ByteStream>>;
+
+    // Releases and approvals.
+
+    /// Returns the application's *releases*, one for each addition, update, rollback or restore that it has had. There
+    /// are none if it does not exist.
+    fn history(&self, name: &str) -> ReleaseHistory;
+
+    /// Returns the *operations*, which are the additions, updates, rollbacks and restores in progress, by application.
+    fn operations(&self) -> BTreeMap<String, OperationStatus>;
+
+    /// Records a step of an operation. The step that pauses the application also waits until it has stopped.
+    // RENAME operate -> record_operation_step
+    fn operate<'a>(
+        &'a self,
+        name: &'a str,
+        request: OperationRequest,
+        timeout: Duration,
+    ) -> Outcome<'a, ReleaseHistory>;
+
     /// Returns the *approvals*: for each application, the stored description that root allows all machines to run. This
     /// needs a quorum.
     fn approvals(&self) -> Outcome<'_, Approvals>;
@@ -279,20 +293,23 @@ pub trait Applications: Send + Sync {
     ///
     /// Only root may do this. `ticket` is the proof: the secret name of a file that the client has created in the node's
     /// data directory.
+    // RENAME withdraw -> withdraw_approval
     fn withdraw(&self, name: String, revision: u64, ticket: String) -> Outcome<'_, Approvals>;
+
+    // The requests of guards.
+
+    /// Takes a guard's regular report, and returns whether it may run the application.
+    // RENAME report -> take_guard_report
+    fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
+
+    /// Waits until this node's mount has all that is committed in the application's directory.
+    fn barrier<'a>(&'a self, name: &'a str) -> Outcome<'a, ()>;
+
+    /// Waits until a quorum has an application's changes up to the one that `request` names. An application may commit
+    /// without waiting for a quorum, because its guard holds its responses back from the clients until this returns.
+    // RENAME settle -> await_quorum
+    fn settle(&self, request: SettleRequest) -> Outcome<'_, Settled>;
 
     /// Opens a tunnel to the instance, which runs on another machine.
     fn connect<'a>(&'a self, name: &'a str, request: TunnelRequest) -> Outcome<'a, Tunnel>;
-
-    /// Stops each instance in turn and starts it again on its machine, and waits until it is ready.
-    fn restart<'a>(&'a self, name: &'a str, time: Duration) -> Outcome<'a, ApplicationStatus>;
-
-    /// Connects to the process that runs a command inside the instance of `epoch`, for `litefs-py app exec`. `ticket`
-    /// proves that the client is root, as in [`Self::withdraw`].
-    fn exec<'a>(
-        &'a self,
-        name: &'a str,
-        epoch: u64,
-        ticket: &'a str,
-    ) -> Outcome<'a, Box<dyn ByteStream>>;
 }

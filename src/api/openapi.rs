@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use crate::access::Access;
 use crate::context::{Context, ErrorBody, Outcome};
-use crate::request::{Body, Content, INFORMATION, Parameter, Route, requests};
+use crate::request::{Body, Content, Parameter, Route, USUAL_MEANING, requests};
 use crate::{
     access, admin, applications, config, console, events, health, members, metrics, status,
     transfer, ui,
@@ -22,7 +22,7 @@ use litefs_py_base::console::Event;
 // generates the function `routes()`, here and in each other module of handlers.
 requests! {
     /// This API
-    GetDescription = openapi: GET "/openapi.json", Read {} => Description [200: INFORMATION];
+    GetDescription = openapi: GET "/openapi.json", Read {} => Description [200: USUAL_MEANING];
 }
 
 /// This document.
@@ -105,9 +105,9 @@ pub fn document() -> Value {
 fn operation(route: &Route, schemas: &mut SchemaGenerator) -> Value {
     // In a list of security requirements, `{}` makes the token optional. Reading needs none on a loopback address.
     let (tag, security) = match route.access {
-        Access::Health => ("health", json!([])),
+        Access::Public => ("health", json!([])),
         Access::Metrics | Access::Read | Access::Details => ("look", json!([{}, {"token": []}])),
-        Access::Change => ("change", json!([{"token": []}])),
+        Access::Operator => ("change", json!([{"token": []}])),
     };
     let mut operation = json!({
         "operationId": route.id, "summary": route.summary, "tags": [tag], "security": security,
@@ -136,7 +136,7 @@ fn operation(route: &Route, schemas: &mut SchemaGenerator) -> Value {
 fn common_errors(route: &Route) -> Vec<(u16, &'static str)> {
     let has_body = matches!(route.body, Content::Json(_));
     let mut errors = Vec::new();
-    if route.access != Access::Health {
+    if route.access != Access::Public {
         errors.extend([
             (401, "The token is missing or wrong."),
             (403, "This needs a token, but the node has no token file. Use its Unix socket."),

@@ -18,14 +18,14 @@ use crate::field::{Incoming, Outgoing};
 use litefs_py_base::engine::BoxedFuture;
 
 /// The description of the status 200 in the `OpenAPI` document, for requests that need no specific one.
-pub(crate) const INFORMATION: &str = "The requested information.";
+pub(crate) const USUAL_MEANING: &str = "The requested information.";
 
 /// A request that a client can send.
 pub trait Request {
     /// What the body of a successful answer holds.
     type Answer;
     const METHOD: Method;
-    const DURATION: AnswerTime;
+    const TIME_LIMIT: TimeLimit;
 
     /// Encodes the request's fields into its path, its query and its body.
     fn encode(&self) -> Outgoing;
@@ -33,7 +33,7 @@ pub trait Request {
 
 /// Which of two time limits applies to a request, on the server and in the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AnswerTime {
+pub enum TimeLimit {
     /// The request only reads. This is the default for `GET`.
     Short,
     /// The request changes something, or waits for the cluster.
@@ -91,7 +91,7 @@ pub struct Route {
     pub(crate) path: &'static str,
     /// What a client has to be allowed to do, which decides whether it needs a token.
     pub(crate) access: Access,
-    pub(crate) duration: AnswerTime,
+    pub(crate) time_limit: TimeLimit,
     pub(crate) handler: Handler,
     /// The name that generated clients give the operation.
     pub(crate) id: String,
@@ -119,8 +119,8 @@ impl Route {
 /// Declares requests, and the function `routes` that lists them. A declaration looks like this:
 ///
 /// ```text
-/// /// The summary in the OpenAPI document
-/// StructName = handler_name: POST "/path/{name}", Change {
+/// /// The summary in the OpenAPI document, in exactly one line
+/// StructName = handler_name: POST "/path/{name}", Operator {
 ///     name: String,
 ///     /// The description of a parameter in the query.
 ///     force: bool,
@@ -128,8 +128,10 @@ impl Route {
 /// } => AnswerType [200: "The meaning.", 202: "Another one." => OtherType, 404: "An error."] + SHARED_CODES;
 /// ```
 ///
-/// - `Change` is the variant of [`Access`] that the request needs. `, Long` may follow it, to give a `GET` the
-///   [`AnswerTime::Long`] that all other methods have.
+/// - `Operator` is the variant of [`Access`] that the request needs. `, LongTimeLimit` may follow it, to give a `GET` the
+///   [`TimeLimit::Long`] that all other methods have.
+/// - A field goes into the path if that has its name in braces. `Json` and `Bytes` are the body, and any other field
+///   is in the query.
 /// - The brackets list the status codes. `=> OtherType` gives one of them another body than its default.
 /// - `+ SHARED_CODES` is optional. It names an array of further `(code, meaning)` pairs that several requests share.
 /// - `handler_name` is an async function in the same file. It gets the struct and a [`Context`], and returns the answer,
@@ -137,7 +139,7 @@ impl Route {
 macro_rules! requests {
     ($(
         #[doc = $summary:literal]
-        $name:ident = $handler:ident: $method:ident $path:literal, $access:ident $(, $duration:ident)? {
+        $name:ident = $handler:ident: $method:ident $path:literal, $access:ident $(, $time_limit:ident)? {
             $($(#[doc = $about:literal])* $field:ident: $type:ty),* $(,)?
         } => $answer:ty [$($code:literal: $meaning:expr $(=> $other:ty)?),* $(,)?] $(+ $shared:ident)?;
     )+) => {
@@ -161,7 +163,7 @@ macro_rules! requests {
         $(impl $crate::request::Request for $name {
             type Answer = $answer;
             const METHOD: axum::http::Method = axum::http::Method::$method;
-            const DURATION: $crate::request::AnswerTime = requests!(@duration $method $($duration)?);
+            const TIME_LIMIT: $crate::request::TimeLimit = requests!(@time_limit $method $($time_limit)?);
 
             fn encode(&self) -> $crate::field::Outgoing {
                 #[allow(unused_mut)]
@@ -179,7 +181,7 @@ macro_rules! requests {
                     method: $name::METHOD,
                     path: $path,
                     access: $crate::access::Access::$access,
-                    duration: $name::DURATION,
+                    time_limit: $name::TIME_LIMIT,
                     // Read each field into the struct, call the handler, and turn its answer into a response.
                     handler: |#[allow(unused_mut, unused_variables)] mut incoming, context| Box::pin(async move {
                         let request = $name {
@@ -195,10 +197,12 @@ macro_rules! requests {
                     answers: Vec::new(),
                 };
                 // Document the fields. Their doc comments become the descriptions of the parameters.
-                $(<$type as $crate::field::Field>::describe(requests!(@name $field), concat!($($about),*).trim(), &mut route);)*
-                // Document the status codes. The last argument expands to `None`, or with `=> OtherType` to
-                // `None.or(Some(OtherType::CONTENT))`.
-                $(route.add_answer::<$answer>($code, $meaning, None$(.or(Some(<$other as $crate::request::Body>::CONTENT)))?);)*
+                $(
+                    let description = concat!($($about),*).trim();
+                    <$type as $crate::field::Field>::describe(requests!(@name $field), description, &mut route);
+                )*
+                // Document the status codes.
+                $(route.add_answer::<$answer>($code, $meaning, requests!(@content $($other)?));)*
                 $(for (code, meaning) in $shared {
                     route.add_answer::<$answer>(code, meaning, None);
                 })?
@@ -208,8 +212,11 @@ macro_rules! requests {
     };
     // A field's name on the wire, without the prefix of a raw identifier such as `r#type`.
     (@name $field:ident) => { stringify!($field).trim_start_matches("r#") };
-    // The time limit: short for a `GET` without `Long`, and long for everything else.
-    (@duration GET) => { $crate::request::AnswerTime::Short };
-    (@duration $method:ident $(Long)?) => { $crate::request::AnswerTime::Long };
+    // The body of a status code, if `=> OtherType` overrides its default.
+    (@content) => { None };
+    (@content $other:ty) => { Some(<$other as $crate::request::Body>::CONTENT) };
+    // The time limit: short for a `GET` without `LongTimeLimit`, and long for everything else.
+    (@time_limit GET) => { $crate::request::TimeLimit::Short };
+    (@time_limit $method:ident $(LongTimeLimit)?) => { $crate::request::TimeLimit::Long };
 }
 pub(crate) use requests;

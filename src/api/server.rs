@@ -34,7 +34,7 @@ use crate::access::{AccessPolicy, ListenerKind};
 use crate::context::Rejection;
 use crate::events::{STREAMS_MAX, Streams};
 use crate::node::{Applications, ByteStream, Console, Engine};
-use crate::viewer::Peer;
+use crate::viewer::ClientConnection;
 use crate::{context, openapi};
 use litefs_py_base::ShortPath;
 use litefs_py_config::ApiSettings;
@@ -211,13 +211,13 @@ enum Listener {
 
 impl Listener {
     /// Accepts a connection. For TCP, it also returns the two addresses, from which the local user can be looked up.
-    async fn accept(&self) -> io::Result<(Box<dyn ByteStream>, Option<Arc<Peer>>)> {
+    async fn accept(&self) -> io::Result<(Box<dyn ByteStream>, Option<Arc<ClientConnection>>)> {
         match self {
             Listener::Tcp(listener) => {
                 let (stream, client) = listener.accept().await?;
                 stream.set_nodelay(true)?;
-                let peer = Peer::new(client, stream.local_addr()?);
-                Ok((Box::new(stream), Some(peer)))
+                let ends = ClientConnection::new(client, stream.local_addr()?);
+                Ok((Box::new(stream), Some(ends)))
             }
             Listener::Unix(listener) => Ok((Box::new(listener.accept().await?.0), None)),
         }
@@ -238,12 +238,12 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
         };
         match stream {
             // With too many connections, a new one is closed at once: the client sees that and can retry.
-            Ok((stream, peer)) => {
+            Ok((stream, ends)) => {
                 if let Ok(permit) = free_slots.clone().try_acquire_owned() {
                     let router = router.clone();
                     let stop = stop.clone();
                     connections.spawn(async move {
-                        serve_connection(stream, peer, router, stop).await;
+                        serve_connection(stream, ends, router, stop).await;
                         drop(permit);
                     });
                 }
@@ -264,7 +264,7 @@ async fn accept_loop(listener: Listener, router: Router, stop: CancellationToken
 /// Serves one connection. After `stop` is cancelled, it finishes the current request and closes.
 async fn serve_connection(
     stream: Box<dyn ByteStream>,
-    peer: Option<Arc<Peer>>,
+    ends: Option<Arc<ClientConnection>>,
     router: Router,
     stop: CancellationToken,
 ) {
@@ -276,8 +276,8 @@ async fn serve_connection(
     let router = TowerToHyperService::new(router);
     let service = service_fn(|mut request: Request<Incoming>| {
         // Handlers find the connection's addresses here, to look up which local user is asking.
-        if let Some(peer) = &peer {
-            request.extensions_mut().insert(Arc::clone(peer));
+        if let Some(ends) = &ends {
+            request.extensions_mut().insert(Arc::clone(ends));
         }
         router.call(request)
     });

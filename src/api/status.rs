@@ -3,13 +3,13 @@
 use axum::http::StatusCode;
 
 use crate::context::{Context, Outcome, Rejection};
-use crate::request::{INFORMATION, requests};
+use crate::request::{USUAL_MEANING, requests};
 use litefs_py_base::engine::{DatabaseStatus, Status};
 use litefs_py_base::history::LeaderChange;
 
 requests! {
     /// This node, and the cluster as it sees it
-    GetStatus = cluster: GET "/cluster", Read {} => Status [200: INFORMATION];
+    GetStatus = cluster: GET "/cluster", Read {} => Status [200: USUAL_MEANING];
 
     /// The databases, as this node has applied them
     ListDatabases = databases: GET "/databases", Read {
@@ -17,10 +17,10 @@ requests! {
         tree: bool,
         /// List only the database with this name.
         name: Option<String>,
-    } => Vec<DatabaseStatus> [200: INFORMATION, 503: "The node's disk hangs."];
+    } => Vec<DatabaseStatus> [200: USUAL_MEANING, 503: "The node's disk hangs."];
 
     /// The changes of leader with their causes, oldest first
-    ListLeaderChanges = history: GET "/history", Read {} => Vec<LeaderChange> [200: INFORMATION];
+    ListLeaderChanges = history: GET "/history", Read {} => Vec<LeaderChange> [200: USUAL_MEANING];
 }
 
 async fn cluster(_: GetStatus, context: Context) -> Outcome<Status> {

@@ -53,15 +53,15 @@ const ERRORS: [(u16, &str); 6] = [
 
 // The macro generates a struct and a route from each declaration, and its doc comments go into the OpenAPI document:
 //     Struct = handler: METHOD "/path", Access { parameters } => AnswerType [status: "meaning"] + SHARED_STATUSES;
-// `Change` access needs a token or the Unix socket, and `Details` is also open to root on a loopback address. `Long`
-// gives a `GET` the longer time limit.
+// `Operator` access needs a token or the Unix socket, and `Details` is also open to root on a loopback address.
+// `LongTimeLimit` is for a slow `GET`.
 requests! {
     /// Begin an upload of a database, or resume one with the same content
-    BeginImport = begin_import: POST "/databases/{name}/import", Change { name: DatabaseName, body: Json<BeginBody> }
+    BeginImport = begin_import: POST "/databases/{name}/import", Operator { name: DatabaseName, body: Json<BeginBody> }
         => Uploaded [200: "The upload. Its field received is the offset of the next piece."] + ERRORS;
 
     /// Upload the next piece, of at most 8 MiB
-    ImportPiece = import_piece: PUT "/databases/{name}/import/{upload}", Change {
+    ImportPiece = import_piece: PUT "/databases/{name}/import/{upload}", Operator {
         name: DatabaseName,
         upload: UploadId,
         /// The offset of the piece in the file.
@@ -70,7 +70,7 @@ requests! {
     } => Uploaded [200: "The piece was received."] + ERRORS;
 
     /// Check a complete upload, and create the database on all nodes
-    FinishImport = finish_import: POST "/databases/{name}/import/{upload}", Change {
+    FinishImport = finish_import: POST "/databases/{name}/import/{upload}", Operator {
         name: DatabaseName, upload: UploadId, timeout: Timeout,
     } => Imported [
         200: "The database was imported.",
@@ -78,11 +78,11 @@ requests! {
     ] + ERRORS;
 
     /// Discard an upload
-    ForgetImport = forget_import: DELETE "/databases/{name}/import/{upload}", Change { name: DatabaseName, upload: UploadId }
+    ForgetImport = forget_import: DELETE "/databases/{name}/import/{upload}", Operator { name: DatabaseName, upload: UploadId }
         => Uploaded [200: "The upload was discarded."] + ERRORS;
 
     /// Export a database as an SQLite file, as of one position
-    ExportDatabase = export: GET "/databases/{name}/export", Change, Long {
+    ExportDatabase = export: GET "/databases/{name}/export", Operator, LongTimeLimit {
         name: DatabaseName,
         timeout: Timeout,
         /// Export what this node has, even without a quorum. By default, the node first waits for all earlier
@@ -94,14 +94,14 @@ requests! {
     ListDiverged = diverged: GET "/diverged", Details {} => Vec<Diverged> [200: "The sets of databases."];
 
     /// Export a database that was set aside
-    ExportDiverged = export_diverged: GET "/diverged/{id}/export", Change, Long {
+    ExportDiverged = export_diverged: GET "/diverged/{id}/export", Operator, LongTimeLimit {
         id: String,
         /// The database to export, if there are several under this id.
         database: Option<DatabaseName>,
     } => SqliteFile [200: EXPORTED] + ERRORS;
 
     /// Permanently delete databases that were set aside
-    DropDiverged = drop_diverged: DELETE "/diverged/{id}", Change { id: String }
+    DropDiverged = drop_diverged: DELETE "/diverged/{id}", Operator { id: String }
         => Diverged [200: "The databases were deleted."] + ERRORS;
 }
 

@@ -30,13 +30,13 @@ use litefs_py_base::local_user::{LocalUser, Rights};
 const WITHHELD: &str = "only root, or a client with the token, is told the details";
 
 /// The two ends of a TCP connection. Its user is looked up once, by the first request that depends on it.
-pub(super) struct Peer {
+pub(super) struct ClientConnection {
     client: SocketAddr,
     server: SocketAddr,
     user: OnceCell<Arc<LocalUser>>,
 }
 
-impl Peer {
+impl ClientConnection {
     pub fn new(client: SocketAddr, server: SocketAddr) -> Arc<Self> {
         Arc::new(Self { client, server, user: OnceCell::new() })
     }
@@ -74,7 +74,7 @@ pub(super) enum Viewer {
 impl Viewer {
     /// Finds the user at the other end of a request's connection.
     pub async fn from_request(head: &Parts) -> Self {
-        match head.extensions.get::<Arc<Peer>>() {
+        match head.extensions.get::<Arc<ClientConnection>>() {
             Some(peer) => peer.viewer().await,
             None => Self::Unknown,
         }

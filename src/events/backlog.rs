@@ -70,11 +70,11 @@ impl Backlog {
         backlog
     }
 
-    /// Adds the events of the next log entry. `facts` are the events that its command has caused, and may be empty.
+    /// Adds the events of the next log entry. `payloads` are the events that its command has caused, and may be empty.
     ///
-    /// A leader's first entry has no command (Raft paper §8). So an entry with a new term and no facts becomes the
+    /// A leader's first entry has no command (Raft paper §8). So an entry with a new term and no payloads becomes the
     /// event of a new leader.
-    pub fn apply(&mut self, entry: EntryId, facts: impl IntoIterator<Item = EventPayload>) {
+    pub fn apply(&mut self, entry: EntryId, payloads: impl IntoIterator<Item = EventPayload>) {
         let leader =
             (entry.term > self.until.term).then_some(EventPayload::Leader { term: entry.term });
         self.until = entry;
@@ -82,10 +82,10 @@ impl Backlog {
         if entry.index <= self.after {
             return;
         }
-        let mut facts = facts.into_iter();
-        // `leader` stands in for the first fact, and so is used only if there is none.
-        for fact in facts.next().or(leader).into_iter().chain(facts) {
-            self.push(EventRecord { index: entry.index, fact });
+        let mut payloads = payloads.into_iter();
+        // `leader` stands in for the first payload, and so is used only if there is none.
+        for payload in payloads.next().or(leader).into_iter().chain(payloads) {
+            self.push(EventRecord { index: entry.index, fact: payload });
         }
     }
 
@@ -153,6 +153,8 @@ impl Backlog {
 pub struct EventRecord {
     /// The index of the event's log entry.
     pub index: u64,
+    #[serde(rename = "fact")]
+    // RENAME fact -> payload
     pub fact: EventPayload,
 }
 
@@ -338,13 +340,16 @@ mod tests {
         let incarnation = Incarnation(2);
         let position = Position { txid: Txid(1), checksum: Checksum(7) };
         let member = EventMember { name: "n".into(), address: "h:1".into(), voter: true };
-        let facts = [
+        let payloads = [
             EventPayload::Leader { term: 1 },
             EventPayload::Position { database: Arc::clone(&database), incarnation, position },
             EventPayload::Deleted { database, incarnation },
             EventPayload::Members(vec![member]),
         ];
-        let records = (1..).zip(facts).map(|(index, fact)| EventRecord { index, fact }).collect();
+        let records = (1..)
+            .zip(payloads)
+            .map(|(index, payload)| EventRecord { index, fact: payload })
+            .collect();
         let records = EventRange { after: 0, until: 5, records };
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("events");

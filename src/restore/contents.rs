@@ -1,4 +1,4 @@
-//! Looks up in the backup what a path of the replicated mount held at some time. Every restore begins here.
+//! [`Contents`] lists what a path of the replicated mount held at some time, according to the backup.
 //!
 //! The backup stores each SQLite database by itself, and a [`Plan`] lists the backup files that give one state of it.
 //! All directories and ordinary files are in one more database, the *tree*, in which each has an [`Entry`]. The tree
@@ -7,9 +7,8 @@
 //! A *moment* is a restore point that has the states of all databases at one entry of the Raft log. A [`JointPlan`] has
 //! the plans of several databases, which are all of one moment if the backup has one for the wanted time.
 //!
-//! [`find`] downloads the tree, and merges its entries with the databases into [`Contents`]. It downloads no other data.
-//! The path that is restored is called the *root*. The end of this file restricts the root's mode, for a restore to a
-//! less private place than the original.
+//! Each constructor downloads the tree and no other data, and merges the tree's entries with the databases. The path that
+//! is restored is called the *root*.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,16 +16,19 @@ use std::path::{Path, PathBuf};
 use super::error::{Damage, RestoreError, Result};
 use super::source::{Source, block_from};
 use super::workspace::{Workspace, is_staging_name};
-use litefs_py_backup::{BackupError, JointPlan, Moment, Plan, Wanted};
+use litefs_py_backup::{BackupError, JointPlan, Moment, Plan};
 use litefs_py_base::date::utc;
 use litefs_py_base::patterns::glob_matches;
 use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
-use litefs_py_files::{Entry, FileError, Permissions, TreeCopy};
+use litefs_py_files::{Entry, FileError, TreeCopy};
 use litefs_py_store::beside;
 
 /// The suffixes of the files that SQLite keeps beside a database, and that have a part of its content. Both are called
 /// journals here.
-pub const JOURNALS: [&str; 2] = ["-wal", "-journal"];
+pub const JOURNAL_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
+
+/// [`JOURNAL_SUFFIXES`], and then the empty suffix, which stands for the SQLite file itself.
+pub const JOURNAL_AND_FILE_SUFFIXES: [&str; 3] = [JOURNAL_SUFFIXES[0], JOURNAL_SUFFIXES[1], ""];
 
 /// The restore of a single database needs the tree only for the owner and the mode. So it goes without them if the tree
 /// is larger than both this limit and the database.
@@ -235,7 +237,7 @@ impl Contents {
             // A SQLite file that was copied onto the mount is an ordinary file until SQLite uses it. If the root is
             // such a file, it is incomplete without its journals. These are the only items that are not at or below the
             // root.
-            for path in JOURNALS.map(|suffix| beside(&self.root, suffix)) {
+            for path in JOURNAL_SUFFIXES.map(|suffix| beside(&self.root, suffix)) {
                 if let Some(journal) = tree.entry(&path)?.filter(Entry::is_file)
                     && is_sqlite_file(tree, &entry)?
                 {
@@ -317,7 +319,7 @@ impl Contents {
         }
     }
 
-    /// Whether `backup.exclude` left a database of this path out at that time.
+    /// Whether `backup.exclude` covered this path at the time of the restored state.
     pub fn was_excluded(&self, path: &Path) -> bool {
         let path = path.to_string_lossy();
         self.joint.exclude.iter().any(|pattern| glob_matches(pattern, &path))
@@ -346,6 +348,7 @@ pub fn as_of(joint: &JointPlan) -> String {
 }
 
 /// Warns if the databases are not from one moment.
+// RENAME warn_of_time -> warn_if_no_common_state
 pub fn warn_of_time(source: &Source, joint: &JointPlan) {
     if joint.index.is_none() && joint.plans.len() > 1 {
         source.observer.warn(
@@ -370,173 +373,10 @@ pub fn is_sqlite_file(tree: &TreeCopy, entry: &Entry) -> Result<bool, FileError>
     Ok(entry.is_file() && tree.begins_with(entry, SQLITE_MAGIC)?)
 }
 
-/// The suffix from [`JOURNALS`] with which the path ends, or an empty string.
+/// The suffix from [`JOURNAL_SUFFIXES`] with which the path ends, or an empty string.
 pub fn journal_suffix(path: &Path) -> &'static str {
-    JOURNALS.into_iter().find(|suffix| path.to_string_lossy().ends_with(suffix)).unwrap_or_default()
-}
-
-/// Whether a single database's owner and mode have to be looked up even if that means downloading a large tree.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Owner {
-    Needed,
-    NotNeeded,
-}
-
-/// Finds what the path `root` held at the time `at_ms`, or in the newest state. A database can also be chosen by
-/// `position`.
-///
-/// The tree does not tell whether a path was a database, so this tries the possibilities in turn.
-pub fn find(
-    source: &Source,
-    workspace: &Workspace,
-    root: &Path,
-    at_ms: Option<i64>,
-    position: Option<Wanted>,
-    owner: Owner,
-) -> Result<Contents> {
-    let needs_owner = owner == Owner::Needed;
-    let wanted = match (at_ms, position) {
-        (Some(at_ms), _) => Wanted::At(at_ms),
-        (None, Some(position)) => position,
-        (None, None) => Wanted::Newest,
-    };
-
-    // First try the path as a database. A single database needs no moment, so more of its states can be restored.
-    let name = database_name(root);
-    let mut why_no_database = None;
-    if let Some(name) = &name {
-        match source.plan(name, wanted) {
-            Ok(plan) => {
-                let owner_at_ms = if position.is_some() { Some(plan.time_ms) } else { at_ms };
-                return Contents::for_database(
-                    source,
-                    workspace,
-                    name,
-                    plan,
-                    owner_at_ms,
-                    needs_owner,
-                );
-            }
-            Err(error) if error.is_absence() && position.is_none() => why_no_database = Some(error),
-            Err(error) => return Err(error.into()),
-        }
-    } else if position.is_some() {
-        return Err(RestoreError::PositionOfFiles);
-    }
-
-    // Then try it as a file or a directory.
-    let contents = Contents::read(source, workspace, root, at_ms)?;
-    if !contents.items.is_empty() {
-        return Ok(contents);
-    }
-
-    // If no time was given, a deleted database is restored as it was a millisecond before its deletion.
-    if at_ms.is_none()
-        && let Some(name) = &name
-        && let Some(deleted_ms) = deletion_time_ms(source, name)
-    {
-        let last_ms = deleted_ms - 1;
-        let plan = source.plan(name, Wanted::At(last_ms))?;
-        return Contents::for_database(source, workspace, name, plan, Some(last_ms), needs_owner);
-    }
-
-    // Nothing was found. If the path was a database at another time, that error is the more helpful one.
-    match why_no_database {
-        Some(error @ (BackupError::Deleted { .. } | BackupError::TooEarly { .. })) => {
-            Err(error.into())
-        }
-        _ => Err(source.not_found(root, at_ms)),
-    }
-}
-
-/// When the database of this name was deleted or excluded from the backup, or `None` if it still exists or never did.
-fn deletion_time_ms(source: &Source, name: &DatabaseName) -> Option<i64> {
-    // Each of the catalog's `lines` is a full copy of the database with the changes after it.
-    source.catalog.databases().get(name)?.lines.last()?.ended_ms
-}
-
-/// The search permission of a directory for its group, and for both its group and others.
-const GROUP_ENTERS: u32 = 0o010;
-const ALL_ENTER: u32 = 0o011;
-
-/// The mode that gives a file by itself as much protection as it had inside `directory`: whoever could not enter the
-/// directory loses their rights to the file. If the directory is unknown, only the owner keeps any rights.
-fn mode_behind(directory: Option<Permissions>, file: Permissions) -> u32 {
-    let without_others = file.mode & !0o007;
-    let owner_only = file.mode & !0o077;
-    let Some(directory) = directory else { return owner_only };
-    if directory.mode & ALL_ENTER == ALL_ENTER {
-        file.mode
-    } else if directory.mode & GROUP_ENTERS != 0 && directory.gid == file.gid {
-        without_others
-    } else {
-        owner_only
-    }
-}
-
-impl Contents {
-    /// Restricts the root's mode for a restore to a place outside the mount.
-    ///
-    /// A file with mode 644 is private while it lies in a directory with mode 700. Its restored copy is not in that
-    /// directory, so it gets mode 600 instead. `mount_ancestors` has the permissions of the mount's top directory and of
-    /// those above it, if they are known.
-    pub fn keep_private_outside(&mut self, mount_ancestors: Option<Vec<Permissions>>) {
-        let unknown_directory = None;
-        match mount_ancestors {
-            // Only root can give the copy the original's group. For any other user, only the owner's rights can stay.
-            Some(directories) if rustix::process::geteuid().is_root() => {
-                for directory in directories {
-                    self.restrict_root(Some(directory));
-                }
-            }
-            _ => self.restrict_root(unknown_directory),
-        }
-        // The directories between the mount's top and the root have protected the original too.
-        let mount_top = Path::new("");
-        self.keep_private_at(mount_top);
-    }
-
-    /// Like [`Self::keep_private_outside`], for a restore to another path of the mount. A directory that is above both
-    /// paths protects the copy as well, so it causes no restriction.
-    pub fn keep_private_at(&mut self, new_root: &Path) {
-        let root = self.root.clone();
-        for directory in
-            root.ancestors().skip(1).filter(|directory| !new_root.starts_with(directory))
-        {
-            self.restrict_root(self.parents.get(directory).map(|entry| entry.permissions));
-        }
-    }
-
-    /// Applies [`mode_behind`] to the root and to the journals beside it, which are the items with the root's parent.
-    fn restrict_root(&mut self, directory: Option<Permissions>) {
-        for (path, item) in &mut self.items {
-            if let Item::Entry(entry) | Item::Database(_, _, Some(entry)) = item
-                && path.parent() == self.root.parent()
-            {
-                entry.permissions.mode = mode_behind(directory, entry.permissions);
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_copy_loses_the_rights_of_those_whom_a_directory_has_kept_out() {
-        let own = Permissions { mode: 0o100_664, uid: 1, gid: 2 };
-        for (mode, gid, left) in [
-            (0o755, 0, 0o664),
-            (0o711, 0, 0o664),
-            (0o750, 2, 0o660),
-            (0o750, 3, 0o600),
-            (0o705, 2, 0o600),
-            (0o744, 2, 0o600),
-        ] {
-            let directory = Permissions { mode, uid: 0, gid };
-            assert_eq!(mode_behind(Some(directory), own), 0o100_000 | left, "{mode:o}");
-        }
-        assert_eq!(mode_behind(None, own), 0o100_600);
-    }
+    JOURNAL_SUFFIXES
+        .into_iter()
+        .find(|suffix| path.to_string_lossy().ends_with(suffix))
+        .unwrap_or_default()
 }

@@ -12,21 +12,25 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::contents::{Contents, Item, JOURNALS, journal_suffix};
-use super::downloads::{Downloads, Outcome, sync};
+use super::contents::{Contents, Item, JOURNAL_AND_FILE_SUFFIXES, journal_suffix};
+use super::downloads::{Downloads, sync};
 use super::error::{RestoreError, Result, cannot};
-use super::source::{Progress, Source};
+use super::outcome::Outcome;
+use super::progress::Progress;
+use super::source::Source;
 use super::workspace::{Workspace, remove};
 use litefs_py_base::durable;
 use litefs_py_files::{Entry, set_attributes, set_permissions, set_xattrs};
 use litefs_py_store::beside;
 
-/// Restores `contents` to the path `to`. `staging` is the temporary directory, and has to be on the same file system.
+/// Restores `contents` to the path `to`. `workspace` is the temporary directory, and has to be on the same file system.
 /// `force` replaces an existing file, but never a directory that has entries.
+///
+/// For a file, the caller has checked that no journal of another database lies beside `to`.
 pub fn copy_out(
     source: &Source,
     contents: &Contents,
-    staging: &Workspace,
+    workspace: &Workspace,
     to: &Path,
     force: bool,
 ) -> Result<Outcome> {
@@ -34,7 +38,7 @@ pub fn copy_out(
     if contents.is_directory() && to.symlink_metadata().is_ok() && !is_empty() {
         return Err(RestoreError::NotEmpty(to.to_owned()));
     }
-    let directory = staging.path().join("result");
+    let directory = workspace.path().join("result");
     remove(&directory)
         .and_then(|()| fs::create_dir(&directory))
         .map_err(cannot("make", &directory))?;
@@ -50,13 +54,14 @@ pub fn copy_out(
     }
 
     // Download the databases and the large files.
-    let mut downloads = Downloads::new(source, contents, staging);
+    let mut downloads = Downloads::new(source, contents, workspace);
     let every_path = |_: &Path| true;
     downloads.fetch(every_path, small_file_bytes)?;
     downloads.sync()?;
 
     // Assemble the result, and rename it. A directory may always replace `to`, which was found empty above if it exists.
-    let assembly = Assembly { contents, downloads: &downloads, top: directory.join("copy") };
+    let assembly =
+        Assembly { contents, downloads: &downloads, staged_result: directory.join("copy") };
     assembly.make_directories()?;
     assembly.add_files(&source.progress("writing", small_file_bytes))?;
     assembly.add_databases()?;
@@ -64,7 +69,7 @@ pub fn copy_out(
     assembly.finish(to, may_replace)?;
     Ok(Outcome {
         resumed_bytes: downloads.resumed_bytes,
-        skipped: downloads.damage,
+        skipped: downloads.skipped,
         ..Outcome::default()
     })
 }
@@ -74,7 +79,7 @@ struct Assembly<'a> {
     contents: &'a Contents,
     downloads: &'a Downloads<'a>,
     /// The temporary name of the restored file or directory.
-    top: PathBuf,
+    staged_result: PathBuf,
 }
 
 impl Assembly<'_> {
@@ -84,8 +89,8 @@ impl Assembly<'_> {
     /// restored beside it. They are the only paths that are not at or below the root.
     fn destination(&self, path: &Path) -> PathBuf {
         match path.strip_prefix(&self.contents.root) {
-            Ok(relative) => self.top.iter().chain(relative).collect(),
-            Err(_) => beside(&self.top, journal_suffix(path)),
+            Ok(relative) => self.staged_result.iter().chain(relative).collect(),
+            Err(_) => beside(&self.staged_result, journal_suffix(path)),
         }
     }
 
@@ -98,7 +103,10 @@ impl Assembly<'_> {
     fn make_directories(&self) -> Result<()> {
         // An empty root is the top of the mount, which is not among the items.
         if self.contents.root.as_os_str().is_empty() {
-            DirBuilder::new().mode(0o700).create(&self.top).map_err(cannot("make", &self.top))?;
+            DirBuilder::new()
+                .mode(0o700)
+                .create(&self.staged_result)
+                .map_err(cannot("make", &self.staged_result))?;
         }
         for (path, item) in self.contents.items.iter().filter(|(_, item)| item.is_directory()) {
             let destination = self.destination(path);
@@ -115,19 +123,20 @@ impl Assembly<'_> {
 
     /// Writes the ordinary files and symbolic links, with their hard links and attributes.
     fn add_files(&self, progress: &Progress) -> Result<()> {
+        // `names` are the hard links of one file, at least one, which share a download.
         let mut files = self.contents.files();
         // The small files are written first, which is slow, and the downloaded ones are moved last. If the writing is
         // interrupted, a repeated restore still finds its downloads.
         files.sort_by_key(|(_, names)| self.downloads.local_copy(names[0]).is_some());
         for (entry, mut names) in files {
-            names.retain(|path| !self.downloads.damage.contains_key(*path));
+            names.retain(|path| !self.downloads.skipped.contains_key(*path));
             let Some((path, other_names)) = names.split_first() else { continue };
 
             // Create the file under its first name.
             let first = self.destination(path);
             match self.downloads.local_copy(path) {
                 Some(copy) => fs::rename(copy, &first).map_err(cannot("make", &first))?,
-                None => self.downloads.write_file(path, entry, &first, progress)?,
+                None => self.downloads.create_file(path, entry, &first, progress)?,
             }
 
             // Link the other names to it. If the file system has no hard links, each gets a file or symbolic link of
@@ -139,7 +148,7 @@ impl Assembly<'_> {
                         fs::copy(&first, &other).map_err(cannot("write", &other))?;
                         sync(&other)?;
                     }
-                    Err(_) => self.downloads.write_file(path, entry, &other, progress)?,
+                    Err(_) => self.downloads.create_file(path, entry, &other, progress)?,
                 }
             }
             for destination in names.iter().map(|path| self.destination(path)) {
@@ -154,15 +163,17 @@ impl Assembly<'_> {
     /// Moves the downloaded databases into the result, except the damaged ones.
     fn add_databases(&self) -> Result<()> {
         for (path, item) in &self.contents.items {
-            let (Item::Database(_, _, entry), Some(copy)) = (item, self.downloads.local_copy(path))
+            let (Item::Database(_name, _plan, entry), Some(copy)) =
+                (item, self.downloads.local_copy(path))
             else {
                 continue;
             };
-            if self.downloads.damage.contains_key(path) {
+            if self.downloads.skipped.contains_key(path) {
                 continue;
             }
             let destination = self.destination(path);
             fs::rename(copy, &destination).map_err(cannot("make", &destination))?;
+            // The tree may have an entry for the database, with its owner and mode.
             if let Some(entry) = entry {
                 self.set_xattrs(entry, &destination)?;
                 set_permissions(entry.permissions, &destination)
@@ -180,9 +191,9 @@ impl Assembly<'_> {
         for (path, item) in items.iter().rev().filter(|(path, _)| *path != root) {
             finish_directory(item, &self.destination(path))?;
         }
-        // The journals beside the result go first, if there are any. The empty suffix is the result itself.
-        for suffix in JOURNALS.into_iter().chain([""]) {
-            let from = beside(&self.top, suffix);
+        // The journals beside the result go first, if there are any.
+        for suffix in JOURNAL_AND_FILE_SUFFIXES {
+            let from = beside(&self.staged_result, suffix);
             if from.symlink_metadata().is_ok() {
                 rename_into_place(&from, &beside(to, suffix), may_replace)?;
             }

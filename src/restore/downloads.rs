@@ -4,6 +4,8 @@
 //! already. A file's content is a list of *extents*. Each lies either in the tree, or in a *block*, a separate object
 //! of up to 4 MiB in the backup. Only databases and files with blocks get a local *copy* here.
 //!
+//! A database is rebuilt from the files of the backup that its [`Plan`] lists.
+//!
 //! Each block is written straight to its offsets in the copies. An interrupted restore resumes with the copies that it
 //! has left. It trusts their data only if that has the right checksum, so nothing has to be synced or recorded
 //! meanwhile.
@@ -18,9 +20,10 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::THREADS;
-use super::contents::{Contents, Item, JOURNALS, is_sqlite_file, journal_suffix};
+use super::contents::{Contents, Item, JOURNAL_AND_FILE_SUFFIXES, is_sqlite_file, journal_suffix};
 use super::error::{Damage, Result, cannot};
-use super::source::{Progress, Source, unless_damaged};
+use super::progress::Progress;
+use super::source::{Fetched, Source, split_off_damage};
 use super::workspace::{Workspace, name_for, remove};
 use litefs_py_backup::{Plan, check_room, read_block};
 use litefs_py_base::SQLITE_MAGIC;
@@ -28,33 +31,6 @@ use litefs_py_base::parallel::in_parallel;
 use litefs_py_blocks::{Block, BlockId};
 use litefs_py_files::{Entry, Extent};
 use litefs_py_store::{beside, read_or_zeros};
-
-/// The restore point at which the backup has the data that a restore has replaced. Restoring it undoes that restore.
-#[derive(Debug, Clone, Copy)]
-pub struct UndoPoint {
-    /// The index of the point's entry in the Raft log. Unlike the time, it is the same in each bucket or directory that
-    /// has the backup.
-    pub entry: u64,
-    pub time_ms: i64,
-}
-
-/// What a restore has done.
-#[derive(Default)]
-pub struct Outcome {
-    /// A restore to this point undoes this one.
-    pub undo: Option<UndoPoint>,
-    /// The position (transaction id and checksum) that each replaced database had, if the backup has that state.
-    pub undo_positions: BTreeMap<PathBuf, String>,
-    /// How many bytes an earlier attempt had downloaded already.
-    pub resumed_bytes: u64,
-    /// How many files and databases were written.
-    pub written: usize,
-    /// How many files and databases the destination had that the restored state lacks. A restore in place may have
-    /// removed them.
-    pub later: usize,
-    /// The paths that were left out because their backup is damaged.
-    pub skipped: Damage,
-}
 
 /// One download, for one thread.
 enum Job<'a> {
@@ -80,21 +56,20 @@ impl Job<'_> {
         }
     }
 
-    /// Downloads into the copies. The inner result is the number of bytes that an earlier attempt had left, or a
-    /// description of damage in the backup. The outer error ends the restore.
-    fn run(&self, source: &Source, progress: &Progress) -> Result<Result<u64, String>> {
+    /// Downloads into the copies, and returns the number of bytes that an earlier attempt had left.
+    fn run(&self, source: &Source, progress: &Progress) -> Result<Fetched<u64>> {
         let (block, uses) = match self {
             Self::Database(plan, copy) => {
-                return unless_damaged(source.download(plan, copy, progress));
+                return split_off_damage(source.download(plan, copy, progress));
             }
             Self::Block(block, uses) => (block, uses),
         };
         // The download is not needed if an earlier attempt has written the block into each copy.
         let is_already_written = uses.iter().all(|(copy, extent)| has_whole_block(copy, extent));
         if !is_already_written {
-            let content = match unless_damaged(read_block(&source.target, block))? {
-                Ok(content) => content,
-                Err(why) => return Ok(Err(why)),
+            let content = match split_off_damage(read_block(&source.target, block))? {
+                Fetched::Intact(content) => content,
+                Fetched::Damaged(why) => return Ok(Fetched::Damaged(why)),
             };
             for (copy, extent) in uses {
                 let file = File::options().write(true).open(copy);
@@ -103,7 +78,7 @@ impl Job<'_> {
             }
         }
         progress.add(block.bytes);
-        Ok(Ok(if is_already_written { block.bytes } else { 0 }))
+        Ok(Fetched::Intact(if is_already_written { block.bytes } else { 0 }))
     }
 }
 
@@ -127,6 +102,21 @@ pub fn has_data(file: &File, range: std::ops::Range<u64>) -> bool {
         }
 }
 
+/// An ordinary file that has blocks.
+struct LargeFile {
+    size: u64,
+    extents: Vec<Extent>,
+}
+
+/// The copies that one call of [`Downloads::fetch`] has to make. Both maps have the path of the copy as their key.
+#[derive(Default)]
+struct NewCopies<'a> {
+    database_jobs: Vec<Job<'a>>,
+    large_files: BTreeMap<PathBuf, LargeFile>,
+    /// The size of each copy without its holes.
+    data_bytes: BTreeMap<PathBuf, u64>,
+}
+
 /// The local copies that one restore has downloaded.
 pub struct Downloads<'a> {
     source: &'a Source,
@@ -135,8 +125,8 @@ pub struct Downloads<'a> {
     directory: PathBuf,
     /// The copy of each database and of each file that has blocks, by its path on the mount. Hard links share one.
     copies: BTreeMap<&'a Path, PathBuf>,
-    /// The paths that cannot be restored.
-    pub damage: Damage,
+    /// The paths that cannot be restored, because their backup is damaged.
+    pub skipped: Damage,
     /// How many bytes an earlier attempt had downloaded already.
     pub resumed_bytes: u64,
 }
@@ -149,7 +139,7 @@ impl<'a> Downloads<'a> {
             contents,
             directory,
             copies: BTreeMap::new(),
-            damage: Damage::new(),
+            skipped: Damage::new(),
             resumed_bytes: 0,
         }
     }
@@ -165,39 +155,8 @@ impl<'a> Downloads<'a> {
     /// This fails if the disk lacks room for the downloads and `extra_bytes` more. It also fails on damage, unless the
     /// user has chosen to skip damaged paths.
     pub fn fetch(&mut self, is_wanted: impl Fn(&Path) -> bool, extra_bytes: u64) -> Result<()> {
-        // Choose a copy for each item that needs one. Both maps have the path of the copy as their key.
-        let mut jobs = Vec::new();
-        let mut large_files = BTreeMap::new();
-        let mut data_bytes = BTreeMap::new();
-        for (path, item) in &self.contents.items {
-            match item {
-                // This arm comes first, so damage that is already known is recorded whether the path is wanted or not.
-                Item::Damaged(why) => _ = self.damage.insert(path.clone(), why.clone()),
-                _ if !is_wanted(path) || self.copies.contains_key(path.as_path()) => {}
-                Item::Database(name, plan, _) => {
-                    // `name_for` makes a file name by hashing, so each attempt gets the same one.
-                    let copy = self.directory.join(name_for(&name.as_str()));
-                    data_bytes.insert(copy.clone(), plan.bytes());
-                    jobs.push(Job::Database(plan, copy.clone()));
-                    self.copies.insert(path, copy);
-                }
-                Item::Entry(entry) => {
-                    let extents = self.contents.tree_copy()?.extents(entry)?;
-                    if extents.iter().any(|extent| extent.block.is_some()) {
-                        // No checksum covers the holes between the extents. An earlier attempt for another state may
-                        // have left data there. So the ranges go into the name, and such a copy is not reused.
-                        let ranges: Vec<_> =
-                            extents.iter().map(|extent| (extent.offset, extent.len)).collect();
-                        let copy = self.directory.join(name_for(&(entry.id, ranges)));
-                        data_bytes
-                            .insert(copy.clone(), extents.iter().map(|extent| extent.len).sum());
-                        large_files.insert(copy.clone(), (entry.size, extents));
-                        self.copies.insert(path, copy);
-                    }
-                }
-                Item::ImpliedDirectory => {}
-            }
-        }
+        let NewCopies { database_jobs: mut jobs, large_files, data_bytes } =
+            self.plan_copies(is_wanted)?;
 
         // Check the room, less what earlier attempts have allocated. `blocks` counts in units of 512 bytes (stat(2)).
         self.remove_unused().map_err(cannot("use", &self.directory))?;
@@ -208,7 +167,43 @@ impl<'a> Downloads<'a> {
 
         jobs.extend(self.create_file_copies(large_files)?);
         self.run(&jobs)?;
-        self.source.check_damage(&self.damage)
+        self.source.check_damage(&self.skipped)
+    }
+
+    /// Chooses a copy for each wanted item that needs one and has none yet.
+    fn plan_copies(&mut self, is_wanted: impl Fn(&Path) -> bool) -> Result<NewCopies<'a>> {
+        let mut new = NewCopies::default();
+        for (path, item) in &self.contents.items {
+            match item {
+                // This arm comes first, so damage that is already known is recorded whether the path is wanted or not.
+                Item::Damaged(why) => _ = self.skipped.insert(path.clone(), why.clone()),
+                _ if !is_wanted(path) || self.copies.contains_key(path.as_path()) => {}
+                Item::Database(name, plan, _) => {
+                    // `name_for` makes a file name by hashing, so each attempt gets the same one.
+                    let copy = self.directory.join(name_for(&name.as_str()));
+                    new.data_bytes.insert(copy.clone(), plan.bytes());
+                    new.database_jobs.push(Job::Database(plan, copy.clone()));
+                    self.copies.insert(path, copy);
+                }
+                Item::Entry(entry) => {
+                    let extents = self.contents.tree_copy()?.extents(entry)?;
+                    if extents.iter().any(|extent| extent.block.is_some()) {
+                        // No checksum covers the holes between the extents. An earlier attempt for another state may
+                        // have left data there. So the ranges go into the name, and such a copy is not reused.
+                        let ranges: Vec<_> =
+                            extents.iter().map(|extent| (extent.offset, extent.len)).collect();
+                        let copy = self.directory.join(name_for(&(entry.id, ranges)));
+                        new.data_bytes
+                            .insert(copy.clone(), extents.iter().map(|extent| extent.len).sum());
+                        new.large_files
+                            .insert(copy.clone(), LargeFile { size: entry.size, extents });
+                        self.copies.insert(path, copy);
+                    }
+                }
+                Item::ImpliedDirectory => {}
+            }
+        }
+        Ok(new)
     }
 
     /// Removes the copies that this restore does not use, which an earlier attempt for another state has left.
@@ -226,15 +221,11 @@ impl<'a> Downloads<'a> {
         Ok(())
     }
 
-    /// Creates these copies, each given with its size and extents, and writes the extents that are in the tree. Returns
-    /// the jobs for the blocks.
-    fn create_file_copies(
-        &self,
-        files: BTreeMap<PathBuf, (u64, Vec<Extent>)>,
-    ) -> Result<Vec<Job<'a>>> {
+    /// Creates these copies, and writes the extents that are in the tree. Returns the jobs for the blocks.
+    fn create_file_copies(&self, files: BTreeMap<PathBuf, LargeFile>) -> Result<Vec<Job<'a>>> {
         // Several extents can use the same block, which is downloaded only once.
         let mut blocks = BTreeMap::<BlockId, _>::new();
-        for (copy, (size, extents)) in files {
+        for (copy, LargeFile { size, extents }) in files {
             let failed = cannot("write", &copy);
             let file = File::options()
                 .write(true)
@@ -264,8 +255,8 @@ impl<'a> Downloads<'a> {
         let outcomes = in_parallel(THREADS, jobs, |job| job.run(source, &progress))?;
         for (job, outcome) in jobs.iter().zip(outcomes) {
             match outcome {
-                Ok(bytes) => self.resumed_bytes += bytes,
-                Err(why) => {
+                Fetched::Intact(bytes) => self.resumed_bytes += bytes,
+                Fetched::Damaged(why) => {
                     damaged_copies.extend(job.copies().into_iter().map(|copy| (copy, why.clone())));
                 }
             }
@@ -278,10 +269,10 @@ impl<'a> Downloads<'a> {
             let without_suffix =
                 path.to_str().and_then(|text| text.strip_suffix(journal_suffix(path)));
             let main_file = without_suffix.map_or(*path, Path::new);
-            for suffix in JOURNALS.into_iter().chain([""]) {
+            for suffix in JOURNAL_AND_FILE_SUFFIXES {
                 let related = beside(main_file, suffix);
                 if related == *path || self.contents.file(&related).is_some() {
-                    self.damage.insert(related, why.clone());
+                    self.skipped.insert(related, why.clone());
                 }
             }
         }
@@ -290,7 +281,7 @@ impl<'a> Downloads<'a> {
 
     /// Makes the copies durable.
     pub fn sync(&self) -> Result<()> {
-        let undamaged = self.copies.iter().filter(|(path, _)| !self.damage.contains_key(**path));
+        let undamaged = self.copies.iter().filter(|(path, _)| !self.skipped.contains_key(**path));
         let copies: Vec<_> = undamaged.map(|(_, copy)| copy).collect();
         in_parallel(THREADS, &copies, |copy| sync(copy)).map(drop)
     }
@@ -308,7 +299,7 @@ impl<'a> Downloads<'a> {
 
     /// Creates the file or symbolic link `to` with the content of `path`, from its copy or from the tree. `to` has to
     /// be a free name in a private directory.
-    pub fn write_file(
+    pub fn create_file(
         &self,
         path: &Path,
         entry: &Entry,

@@ -1,5 +1,5 @@
 //! Restores a path of the replicated mount from the backup: to a new location ([`copy_out()`]), onto the mount
-//! ([`InPlace`]), or as the first state of a [`NewCluster`].
+//! ([`InPlace`]), or as the first state of a new cluster ([`BackupDownload`]).
 //!
 //! A [`Source`] is the backup that is read. [`find()`] looks up the [`Contents`] that the path had at some time. The
 //! restore then downloads what it needs into a [`Workspace`], which outlasts an interruption, so that the same command
@@ -15,22 +15,26 @@ mod contents;
 mod copy_out;
 mod downloads;
 mod error;
+mod find;
 mod in_place;
 mod new_cluster;
+mod outcome;
+mod privacy;
+mod progress;
 mod source;
 #[cfg(test)]
 mod tests;
 mod workspace;
 
-pub use contents::{
-    Contents, Item, Owner, as_of, database_name, find, is_needed_for, warn_of_time,
-};
+pub use contents::{Contents, Item, as_of, database_name, is_needed_for, warn_of_time};
 pub use copy_out::copy_out;
-pub use downloads::{Outcome, UndoPoint};
 pub use error::{Damage, NodeError, RestoreError};
+pub use find::{Owner, find};
 pub use in_place::{InPlace, Mount, Options, Undo};
 pub use new_cluster::NewCluster;
-pub use source::{RestoreObserver, Source, block_from};
+pub use outcome::{Outcome, UndoPoint};
+pub use progress::RestoreObserver;
+pub use source::{Source, block_from};
 pub use workspace::{Workspace, name_for, private_directory};
 
 /// How many files are restored at a time. Each thread holds a block of up to 4 MiB in memory, and a copy of it.

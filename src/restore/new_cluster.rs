@@ -1,7 +1,7 @@
 //! Downloads a whole backup, from which the first node of a new cluster begins.
 //!
 //! That is all databases, including the *tree*, in which the cluster stores its directories and ordinary files, and all
-//! *blocks*, the separate pieces of large files. [`NewCluster::plan`] chooses the state, and [`NewCluster::download`]
+//! *blocks*, the separate pieces of large files. [`BackupDownload::plan`] chooses the state, and [`BackupDownload::download`]
 //! fetches it. *Damage* is a missing or corrupt object in the backup, and the user may choose to restore the rest.
 
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use super::THREADS;
 use super::contents::warn_of_time;
 use super::error::{Damage, Result, cannot};
-use super::source::{Source, unless_damaged};
+use super::source::{Fetched, Source, split_off_damage};
 use super::workspace::name_for;
 use litefs_py_backup::{BackupClaims, JointPlan, check_room, read_block};
 use litefs_py_base::DatabaseName;
@@ -20,13 +20,16 @@ use litefs_py_blocks::{Block, BlockError, BlockStore};
 use litefs_py_files::TreeCopy;
 
 /// The state with which a new cluster begins, and the progress of its download.
+// RENAME NewCluster -> BackupDownload
 pub struct NewCluster {
     /// The directory that gets the databases.
     pub directory: PathBuf,
-    /// For each database, the backup files that give its chosen state.
+    /// For each database, the backup files that give its chosen state. The states are chosen jointly, so that they are of
+    /// one point in the Raft log if the backup has one.
     pub joint: JointPlan,
-    /// The random number by which the backup names the cluster that writes it, and the time of this restore. With these,
-    /// the new cluster may continue the backup, if the original one has not written to it since and no longer runs.
+    /// Lets the new cluster continue the backup. A *claim* is the random number by which the backup names the cluster
+    /// that writes it. This has the original cluster's claim and the time of this restore. The new cluster may take over
+    /// if the original one has not written since that time, and no longer runs.
     pub claims: BackupClaims,
     /// The databases that are left out, and the files that lack a block.
     pub damage: Damage,
@@ -40,7 +43,8 @@ impl NewCluster {
         let all_databases = |_: &DatabaseName| true;
         let (joint, damage) = source.joint_plan(at_ms, &all_databases)?;
         if joint.plans.is_empty() && damage.is_empty() {
-            return Err(source.not_found(Path::new(""), at_ms));
+            let whole_mount = Path::new("");
+            return Err(source.not_found(whole_mount, at_ms));
         }
         warn_of_time(source, &joint);
 
@@ -86,12 +90,15 @@ impl NewCluster {
             .progress("downloading databases", plans.iter().map(|(_, plan)| plan.bytes()).sum());
         let outcomes = in_parallel(THREADS, &plans, |(name, plan)| {
             let downloaded = source.download(plan, &self.file(name), &progress);
-            // The outer error ends the restore, and the inner one is damage of this database. Damage of the tree ends
-            // the restore too, because without the tree nobody could say which files are lost.
-            if name.is_tree() { Ok(Ok(downloaded?)) } else { unless_damaged(downloaded) }
+            // Damage of the tree ends the restore, because without the tree nobody could say which files are lost.
+            if name.is_tree() {
+                Ok(Fetched::Intact(downloaded?))
+            } else {
+                split_off_damage(downloaded)
+            }
         })?;
         for ((name, _), outcome) in plans.iter().zip(outcomes) {
-            if let Err(why) = outcome {
+            if let Fetched::Damaged(why) = outcome {
                 self.joint.plans.remove(name);
                 self.damage.insert(name.as_str().into(), why);
             }
@@ -113,11 +120,11 @@ impl NewCluster {
             // `confirm` verifies and syncs a block that an earlier attempt has left.
             let is_stored = store.confirm(block).is_ok();
             if !is_stored {
-                match unless_damaged(read_block(&source.target, block))? {
-                    Ok(content) => {
+                match split_off_damage(read_block(&source.target, block))? {
+                    Fetched::Intact(content) => {
                         store.put(block, &content).map_err(cannot("fill", store.directory()))?;
                     }
-                    Err(why) => return Ok(Some((block.id, why))),
+                    Fetched::Damaged(why) => return Ok(Some((block.id, why))),
                 }
             }
             progress.add(block.bytes);

@@ -1,8 +1,9 @@
-//! The backup from which a restore reads, and the reporting of the restore's progress.
+//! The backup from which a restore reads.
 //!
 //! A [`Source`] wraps one *target*, the bucket or directory with the backup, and its *catalog*, the index of what can be
 //! restored. It makes [`Plan`]s, which list the backup files that give one state of a database, and downloads them. A
-//! [`JointPlan`] has the plans of several databases for one time.
+//! [`JointPlan`] has the plans of several databases for one time: if possible for one *restore point*, at which the backup
+//! has all databases as of the same entry of the Raft log.
 //!
 //! It also decides what *damage*, a missing or corrupt object in the target, means: either the whole restore fails
 //! before it has changed anything, or only the affected paths are left out.
@@ -11,9 +12,8 @@ use std::cell::Cell;
 use std::path::Path;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
 use super::error::{Damage, RestoreError, Result};
+use super::progress::{Progress, RestoreObserver};
 use litefs_py_backup::{
     self as backup, BackupError, Catalog, JointPlan, Plan, Shortfall, TOLERANCE_MS, Target, Wanted,
 };
@@ -27,12 +27,14 @@ pub struct Source {
     pub target: Target,
     pub catalog: Catalog,
     /// The patterns of the databases that are not backed up, from the setting `backup.exclude` of this machine's node.
-    /// It is empty if there is no node.
+    /// The caller sets it if there is a node. It stands in where the backup does not record what was excluded.
     pub exclude: Vec<String>,
     pub observer: &'static dyn RestoreObserver,
     /// Whether a restore leaves out what is damaged, instead of failing.
     pub skips_damaged: bool,
-    /// Since when the cluster has been unable to write its changes to the target, if a node has reported such an outage.
+    /// Since when the cluster has been unable to write its changes to the target. The caller sets it if a node has reported
+    /// such an outage.
+    // RENAME behind_since_ms -> outage_since_ms
     pub behind_since_ms: Option<i64>,
 }
 
@@ -70,6 +72,7 @@ impl Source {
         let at_ms = match wanted {
             Wanted::Newest => None,
             Wanted::At(ms) => Some(ms),
+            // A position names one exact state, so the result cannot be older than what was wanted.
             Wanted::Position(..) => {
                 return Plan::new(&self.target, &self.catalog, database, wanted);
             }
@@ -133,7 +136,7 @@ impl Source {
         for name in
             self.catalog.databases().keys().filter(|name| is_needed(name) && !name.is_tree())
         {
-            if let Err(why) = unless_damaged(plan_for(&|other| other == name))? {
+            if let Fetched::Damaged(why) = split_off_damage(plan_for(&|other| other == name))? {
                 damage.insert(name.as_str().into(), why);
             }
         }
@@ -179,11 +182,18 @@ impl Source {
     }
 }
 
-/// Separates damage, which concerns one file or database and becomes the inner error, from the errors that end a restore.
-pub fn unless_damaged<T>(read: Result<T, BackupError>) -> Result<Result<T, String>> {
+/// The result of reading one file or database from the backup.
+pub enum Fetched<T> {
+    Intact(T),
+    /// Says what is missing or corrupt.
+    Damaged(String),
+}
+
+/// Separates damage, which concerns one file or database, from the errors that end a restore.
+pub fn split_off_damage<T>(read: Result<T, BackupError>) -> Result<Fetched<T>> {
     match read {
-        Err(error) if error.is_damage() => Ok(Err(error.to_string())),
-        read => Ok(Ok(read?)),
+        Err(error) if error.is_damage() => Ok(Fetched::Damaged(error.to_string())),
+        read => Ok(Fetched::Intact(read?)),
     }
 }
 
@@ -191,49 +201,4 @@ pub fn unless_damaged<T>(read: Result<T, BackupError>) -> Result<Result<T, Strin
 pub fn block_from(target: &Target, block: &Block) -> Result<Content, BlockError> {
     backup::read_block(target, block)
         .map_err(|error| BlockError::Backup { block: *block, why: error.to_string() })
-}
-
-/// Shows the user what a restore is doing.
-pub trait RestoreObserver: Sync {
-    fn warn(&self, line: &str);
-
-    /// Reports that requests to the backup have failed repeatedly, and that the restore keeps trying.
-    fn retrying(&self, why: &str);
-
-    fn progress(&self, step: &str, done_bytes: u64, all_bytes: u64);
-
-    fn step_ended(&self);
-}
-
-/// Counts the bytes of one step, on any number of threads.
-pub struct Progress {
-    observer: &'static dyn RestoreObserver,
-    step: &'static str,
-    done_bytes: Mutex<u64>,
-    all_bytes: u64,
-}
-
-impl Progress {
-    pub fn new(observer: &'static dyn RestoreObserver, step: &'static str, all_bytes: u64) -> Self {
-        Self { observer, step, done_bytes: Mutex::new(0), all_bytes }
-    }
-
-    pub fn add(&self, bytes: u64) {
-        *self.done_bytes.lock() += bytes;
-        // Shows the new count.
-        self.show_ahead(0);
-    }
-
-    /// Shows the count plus `bytes`, without changing the count. This is for progress within one large file, whose size
-    /// is passed to [`Self::add`] at its end.
-    pub fn show_ahead(&self, bytes: u64) {
-        let done_bytes = self.done_bytes.lock();
-        self.observer.progress(self.step, self.all_bytes.min(*done_bytes + bytes), self.all_bytes);
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        self.observer.step_ended();
-    }
 }

@@ -13,7 +13,7 @@ use base64::prelude::BASE64_STANDARD;
 use sha2::{Digest, Sha256};
 
 use crate::context::{Context, Outcome, Reply};
-use crate::request::{Body, Content, INFORMATION, requests};
+use crate::request::{Body, Content, USUAL_MEANING, requests};
 
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = concat!(
@@ -49,7 +49,7 @@ static POLICY: LazyLock<String> = LazyLock::new(|| {
 
 requests! {
     /// The cluster's web page, which contains no data
-    GetPage = ui: GET "/ui", Health {} => Page [200: INFORMATION];
+    GetPage = ui: GET "/ui", Public {} => Page [200: USUAL_MEANING];
 }
 
 /// The answer with the web page.

@@ -124,7 +124,7 @@ pub fn shortened(text: &str, bytes_max: usize) -> String {
 }
 
 /// Encodes a text for a mail or HTTP header, which may have only ASCII. Mail programs and ntfy both decode the encoded
-/// words of RFC 2047.
+/// words of RFC 2047. `text` must have no line break, which the history ensures for the texts of incidents.
 pub fn header_text(mut text: &str) -> String {
     if text.is_ascii() && !text.contains("=?") {
         return text.to_owned();

@@ -81,12 +81,11 @@ impl MessageScheduler<'_> {
         let mut summaries = Vec::new();
         let mut is_summary_due = false;
         for series in self.series(receiver) {
-            let Some(topic) = self.topic(&series, after_ms) else { continue };
             let Some(topic) = series.topic(after_ms, self.now_ms) else { continue };
             match series.most_urgent_state() {
                 // An earlier attempt has failed, and is repeated.
                 Some(DeliveryState::StartAttempted(_) | DeliveryState::EndAttempted(_)) => {
-                    due.push(topic)
+                    due.push(topic);
                 }
                 // The receiver knows of the problem. Its end or an escalation is sent at once. A repetition waits for a
                 // summary, which only the leader sends, or each side of a partition would.

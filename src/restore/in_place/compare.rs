@@ -6,27 +6,25 @@
 //!
 //! [`Comparison`] finds the paths that have to be written. A database is compared by its checksum. A file counts as
 //! unchanged only after all of it was read: if the cluster has lost one of its blocks, the file is unreadable, but its
-//! size and times are still right. [`ExtraFiles`] finds the opposite: what the mount has, and the backup's state lacks.
+//! size and times are still right.
 //!
 //! A database that the setting `backup.exclude` covers has no backup. So it is neither overwritten nor removed, unless
 //! the user restores exactly that path.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirEntry, File, FileType, Metadata};
-use std::io;
+use std::fs::{self, File, Metadata};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::fs::{Advice, fadvise};
 
 use super::mount::Mount;
-use crate::contents::{Contents, Item, JOURNALS};
+use crate::contents::{Contents, Item, JOURNAL_AND_FILE_SUFFIXES};
 use crate::downloads::has_data;
-use crate::error::{Damage, Result, cannot};
-use crate::source::{Progress, Source, unless_damaged};
-use crate::workspace::remove;
+use crate::error::Result;
+use crate::progress::Progress;
+use crate::source::{Fetched, Source, split_off_damage};
 use litefs_py_backup::read_block;
-use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
 use litefs_py_blocks::Content;
 use litefs_py_files::Entry;
 use litefs_py_store::beside;
@@ -64,13 +62,13 @@ impl<'a> Comparison<'a> {
 
         // Compare the paths that are databases, in the backup or on the mount.
         for (path, item) in &contents.items {
-            if mount.is_left_alone(contents, path) {
+            if mount.is_protected_by_exclude(contents, path) {
                 continue;
             }
             // The position of the mount's database at this path, if it has one.
             let live_position = mount.databases.get(path);
             match item {
-                Item::Database(_, plan, _) => {
+                Item::Database(_name, plan, _placeholder) => {
                     // A database that is restored by itself, and not as part of a directory, is written even if it is
                     // equal.
                     let is_restored_alone = !contents.is_directory();
@@ -81,9 +79,9 @@ impl<'a> Comparison<'a> {
                     }
                 }
                 // The backup has an ordinary file here. SQLite has opened it since, which has made it a replicated
-                // database. The file (the empty suffix) is restored together with its journals, if the backup has any.
+                // database. The file is restored together with its WAL and its rollback journal, if the backup has them.
                 Item::Entry(entry) if live_position.is_some() && !entry.is_directory() => {
-                    for suffix in JOURNALS.into_iter().chain([""]) {
+                    for suffix in JOURNAL_AND_FILE_SUFFIXES {
                         if let Some((related, _)) =
                             contents.items.get_key_value(&beside(path, suffix))
                         {
@@ -100,7 +98,7 @@ impl<'a> Comparison<'a> {
         let progress =
             self.source.progress("comparing", files.iter().map(|(entry, _)| entry.size).sum());
         for (entry, mut names) in files {
-            names.retain(|path| !mount.is_left_alone(contents, path));
+            names.retain(|path| !mount.is_protected_by_exclude(contents, path));
             if names.iter().any(|path| changed.contains(path))
                 || !self.is_unchanged(mount, entry, &names, &progress)?
             {
@@ -174,8 +172,12 @@ impl<'a> Comparison<'a> {
                 // The extent is a part of a block, which has to be downloaded. The next extent may be in the same one.
                 (None, Some(block)) => {
                     if last_block.as_ref().is_none_or(|content| content.sha256 != block.sha256) {
-                        // A block that is damaged in the backup becomes `None`, so that the file counts as different.
-                        last_block = unless_damaged(read_block(&self.source.target, &block))?.ok();
+                        last_block =
+                            match split_off_damage(read_block(&self.source.target, &block))? {
+                                Fetched::Intact(content) => Some(content),
+                                // The file then counts as different.
+                                Fetched::Damaged(_) => None,
+                            };
                     }
                     last_block.as_ref().is_some_and(|content| extent.cut_from(content) == bytes)
                 }
@@ -189,99 +191,5 @@ impl<'a> Comparison<'a> {
         }
         // The rest of the file has to be a hole too.
         Ok(!has_data(&file, compared_up_to..entry.size))
-    }
-}
-
-/// Names in the top directory that belong to the mount itself, and not to the user.
-const MOUNT_OWN_NAMES: [&str; 3] = [".primary", ".lag", "lost+found"];
-
-/// What [`ExtraFiles::visit`] does with the files that it finds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExtraFileAction {
-    Keep,
-    Remove,
-}
-
-/// Finds the files and databases that the mount has and the restored state lacks, because they were created later.
-pub struct ExtraFiles<'a> {
-    pub contents: &'a Contents,
-    pub mount: &'a Mount,
-    /// The paths whose backup is damaged. Whatever the mount has there stays.
-    pub skipped: &'a Damage,
-}
-
-impl ExtraFiles<'_> {
-    /// Returns the extra files and databases in this directory and below it. If it removes them, it also removes the
-    /// extra directories that become empty.
-    pub fn visit(&self, directory: &Path, action: ExtraFileAction) -> Result<Vec<PathBuf>> {
-        let failed = |error: io::Error| cannot("read", &self.mount.absolute_path(directory))(error);
-        let listed: io::Result<Vec<_>> =
-            fs::read_dir(self.mount.absolute_path(directory)).map_err(failed)?.collect();
-        let mut paths = Vec::new();
-        for child in listed.map_err(failed)? {
-            let path = directory.join(child.file_name());
-            let kind = child.file_type().map_err(failed)?;
-            if self.is_exempt(&path) {
-                continue;
-            }
-            // The content of a directory goes first, so that the directory is empty when its own turn comes.
-            if kind.is_dir() {
-                paths.extend(self.visit(&path, action)?);
-            }
-            if !self.is_extra(&path, kind, &child) {
-                continue;
-            }
-            if !kind.is_dir() {
-                paths.push(path);
-            }
-            if action == ExtraFileAction::Remove {
-                let live_path = child.path();
-                let removed =
-                    if kind.is_dir() { fs::remove_dir(&live_path) } else { remove(&live_path) };
-                match removed {
-                    // The directory still has something that is not extra, so it stays.
-                    Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
-                    removed => removed.map_err(cannot("remove", &live_path))?,
-                }
-            }
-        }
-        Ok(paths)
-    }
-
-    /// Whether this path stays in any case, with everything below it.
-    fn is_exempt(&self, path: &Path) -> bool {
-        // The directory of definitions describes the cluster's applications. They need it to run, however new it is.
-        self.skipped.contains_key(path)
-            || self.is_companion(path)
-            || MOUNT_OWN_NAMES.iter().any(|name| path == Path::new(name))
-            || path.starts_with(DEFINITIONS_DIRECTORY)
-    }
-
-    /// Whether the backup proves that `child`, which is at `path` on the mount, did not exist in the restored state. It
-    /// proves that only for things that it would contain if they had existed.
-    fn is_extra(&self, path: &Path, kind: FileType, child: &DirEntry) -> bool {
-        let would_be_in_backup = if self.mount.databases.contains_key(path) {
-            !self.mount.is_excluded(self.contents, path)
-        } else {
-            // A backup has no sockets and pipes. Without a tree it has no ordinary files at all.
-            self.contents.tree.is_some() && (kind.is_dir() || kind.is_file() || kind.is_symlink())
-        };
-        // In the tree, an empty file looks like the placeholder of a database. So `contents` leaves out each empty file
-        // whose name `backup.exclude` covers, even if it existed.
-        let may_have_existed = self.contents.was_excluded(path)
-            && child.metadata().is_ok_and(|file| file.is_file() && file.len() == 0);
-        would_be_in_backup && !may_have_existed && !self.contents.items.contains_key(path)
-    }
-
-    /// Whether this is one of the files that the mount shows beside a database: its WAL, its rollback journal, its
-    /// wal-index, or the file `-pos` with its position.
-    fn is_companion(&self, path: &Path) -> bool {
-        let is_database = |path: &Path| {
-            self.mount.databases.contains_key(path)
-                || self.skipped.contains_key(path)
-                || matches!(self.contents.items.get(path), Some(Item::Database(..)))
-        };
-        let without_suffix = |suffix| path.to_str()?.strip_suffix(suffix).map(Path::new);
-        JOURNALS.into_iter().chain(["-shm", "-pos"]).filter_map(without_suffix).any(is_database)
     }
 }

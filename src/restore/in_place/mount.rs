@@ -7,8 +7,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::contents::{Contents, database_name};
-use crate::downloads::UndoPoint;
 use crate::error::{NodeError, Result, cannot};
+use crate::outcome::UndoPoint;
 use litefs_py_base::Position;
 use litefs_py_config::Config;
 use litefs_py_files::Permissions;
@@ -68,7 +68,7 @@ impl Mount {
     }
 
     /// Whether a restore leaves this database alone, because it has no backup and was not asked for by its name.
-    pub fn is_left_alone(&self, contents: &Contents, path: &Path) -> bool {
+    pub fn is_protected_by_exclude(&self, contents: &Contents, path: &Path) -> bool {
         self.is_excluded(contents, path) && path != contents.root
     }
 

@@ -3,7 +3,7 @@
 //! 1. [`InPlace::prepare`] downloads what differs, while applications still run. The caller then stops them.
 //! 2. [`InPlace::run`] downloads what has changed since, backs up the present data, and *stages* the ordinary files: it
 //!    writes them to a hidden [`Staging`] directory on the mount.
-//! 3. Only then does a [`Switch`] make the visible changes. It renames the staged files, and replaces each database in
+//! 3. Only then does an [`Installer`] make the visible changes. It renames the staged files, and replaces each database in
 //!    one transaction, so that programs can keep it open.
 //! 4. [`InPlace::differences`] verifies the result.
 //!
@@ -17,12 +17,17 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::compare::{Comparison, ExtraFileAction, ExtraFiles};
+use super::changes::{ChangeSet, Options};
+use super::compare::Comparison;
+use super::extra_files::ExtraFiles;
+use super::install::Installer;
 use super::mount::{Mount, Undo};
-use super::switch::{ChangeSet, Options, StagedFile, Staging, Switch};
-use crate::contents::{Contents, Item, JOURNALS};
-use crate::downloads::{Downloads, Outcome};
+use super::staging::{StagedFile, Staging};
+use super::undo_backup::UndoBackup;
+use crate::contents::{Contents, Item, JOURNAL_AND_FILE_SUFFIXES, JOURNAL_SUFFIXES};
+use crate::downloads::Downloads;
 use crate::error::{RestoreError, Result, cannot};
+use crate::outcome::Outcome;
 use crate::source::Source;
 use crate::workspace::{Workspace, name_for, remove};
 use litefs_py_backup::check_room;
@@ -38,7 +43,7 @@ pub struct InPlace<'a> {
     workspace: &'a Workspace,
     comparison: Comparison<'a>,
     downloads: Downloads<'a>,
-    /// The databases that were written, each with its downloaded copy.
+    /// The databases that [`Self::run`] has written, each with its downloaded copy, for [`Self::differences`].
     written: BTreeMap<&'a Path, PathBuf>,
     /// The journals that went into those databases, and so do not exist as files.
     absorbed: BTreeSet<PathBuf>,
@@ -80,16 +85,13 @@ impl<'a> InPlace<'a> {
         if !options.is_new {
             self.check_owners(mount, &changes)?;
         }
-        // `differences` needs these two later.
         self.written.clone_from(&changes.databases);
         self.absorbed.clone_from(&changes.absorbed);
         let mut staging = Staging::new(mount, &contents.root, contents.is_directory())?;
         check_room(&mount.path, changes.file_bytes + changes.database_bytes)?;
 
         // Paths whose backup is damaged are skipped. If that is the restored path itself, nothing is left to do.
-        let skipped = &self.downloads.damage;
-        let switch =
-            Switch { contents, mount, undo, options, observer, changes: &changes, skipped };
+        let skipped = &self.downloads.skipped;
         let mut outcome = Outcome {
             resumed_bytes: self.downloads.resumed_bytes,
             skipped: skipped.clone(),
@@ -99,14 +101,19 @@ impl<'a> InPlace<'a> {
             return Ok(outcome);
         }
 
-        // Back up the present data, and stage the files. Nothing visible changes before `switch.run`.
-        outcome.undo = switch.back_up()?;
-        let files = self.stage(&changes, &mut staging)?;
-        switch.check()?;
-        match switch.run(staging, &files, &mut outcome) {
+        // Back up the present data, and stage the files. Nothing visible changes before `installer.run`.
+        let changes = &changes;
+        let undo_backup =
+            &UndoBackup { contents, mount, node: undo, options, observer, changes, skipped };
+        outcome.undo = undo_backup.cover_root()?;
+        let files = self.stage(changes, &mut staging)?;
+        let installer =
+            Installer { contents, mount, undo_backup, options, observer, changes, skipped };
+        installer.check_for_obstacles()?;
+        match installer.run(staging, &files, &mut outcome) {
             Ok(()) => Ok(outcome),
-            // The restore of a single database could not back it up, or found its new name taken. Both are noticed
-            // before anything is written, so the restore is not incomplete.
+            // A single database is backed up only by the installer, under its write lock. That has failed, or its new name
+            // was taken. Both are noticed before anything is written, so the restore is not incomplete.
             Err(error @ (RestoreError::NoUndo { .. } | RestoreError::Taken(_)))
                 if !contents.is_directory() =>
             {
@@ -127,16 +134,13 @@ impl<'a> InPlace<'a> {
         mount: &Mount,
         removes_extra_files: bool,
     ) -> Result<BTreeSet<PathBuf>> {
-        let (contents, skipped) = (self.contents, &self.downloads.damage);
+        let (contents, skipped) = (self.contents, &self.downloads.skipped);
         let mut differences = BTreeSet::new();
-        // The comparison also reports paths that are as they should be, so each is looked at again.
+        // The comparison lists what a restore would write. That includes a single database even if it is equal.
         for path in self.comparison.changed(mount)? {
             let is_as_intended = match self.written.get(path) {
-                // A database that was written is compared with its downloaded copy. Despite its name, the
-                // `PageWriter` writes nothing here.
                 Some(copy) if mount.databases.contains_key(path) => {
-                    PageWriter::begin(&mount.absolute_path(path))?
-                        .has_content_of(&SqliteFile::open(copy)?)?
+                    has_same_content(&mount.absolute_path(path), copy)?
                 }
                 // Absorbed journals and damaged paths were left out on purpose.
                 _ => self.absorbed.contains(path) || skipped.contains_key(path),
@@ -151,8 +155,7 @@ impl<'a> InPlace<'a> {
             }
         }
         if removes_extra_files && mount.absolute_path(&contents.root).is_dir() {
-            let extra_files = ExtraFiles { contents, mount, skipped };
-            differences.extend(extra_files.visit(&contents.root, ExtraFileAction::Keep)?);
+            differences.extend(ExtraFiles { contents, mount, skipped }.list()?);
         }
         Ok(differences)
     }
@@ -166,9 +169,10 @@ impl<'a> InPlace<'a> {
             return Err(RestoreError::NoDirectory(mount.absolute_path(path)));
         }
         let mut changed = self.comparison.changed(mount)?;
-        let extra_bytes = 0;
-        self.downloads.fetch(|path| changed.contains(path), extra_bytes)?;
-        changed.retain(|path| !self.downloads.damage.contains_key(*path));
+        // Only the downloads go into the workspace.
+        let other_bytes_on_disk = 0;
+        self.downloads.fetch(|path| changed.contains(path), other_bytes_on_disk)?;
+        changed.retain(|path| !self.downloads.skipped.contains_key(*path));
         Ok(changed)
     }
 
@@ -187,7 +191,10 @@ impl<'a> InPlace<'a> {
                         && self.downloads.is_sqlite_file(path, entry)? =>
                 {
                     changes.absorbed.extend(
-                        JOURNALS.into_iter().chain(["-shm"]).map(|suffix| beside(path, suffix)),
+                        JOURNAL_SUFFIXES
+                            .into_iter()
+                            .chain(["-shm"])
+                            .map(|suffix| beside(path, suffix)),
                     );
                     self.copy_with_journals(path)?
                 }
@@ -227,7 +234,7 @@ impl<'a> InPlace<'a> {
         for (path, item) in &self.contents.items {
             let has_foreign_owner =
                 item.entry().is_some_and(|entry| !can_set_owner(entry.permissions));
-            if has_foreign_owner && !self.downloads.damage.contains_key(path) && is_created(path) {
+            if has_foreign_owner && !self.downloads.skipped.contains_key(path) && is_created(path) {
                 return Err(RestoreError::NotOwner(mount.absolute_path(path)));
             }
         }
@@ -242,12 +249,11 @@ impl<'a> InPlace<'a> {
             .and_then(|()| fs::create_dir(&directory))
             .map_err(cannot("make", &directory))?;
         let copy = directory.join("database");
-        // The empty suffix is the file itself.
-        for suffix in JOURNALS.into_iter().chain([""]) {
+        for suffix in JOURNAL_AND_FILE_SUFFIXES {
             let path = beside(path, suffix);
             if let Some(entry) = self.contents.file(&path) {
                 let progress = self.source.progress("copying", entry.size);
-                self.downloads.write_file(&path, entry, &beside(&copy, suffix), &progress)?;
+                self.downloads.create_file(&path, entry, &beside(&copy, suffix), &progress)?;
             }
         }
         Ok(copy)
@@ -261,7 +267,7 @@ impl<'a> InPlace<'a> {
             // The content is written for the first name, and each further name becomes a hard link to it.
             let path = names[0];
             let first = staging.new_name()?;
-            self.downloads.write_file(path, entry, &first, &progress)?;
+            self.downloads.create_file(path, entry, &first, &progress)?;
             set_xattrs(self.contents.tree_copy()?, entry, &first).map_err(cannot("write", path))?;
             set_attributes(entry, &first).map_err(cannot("write", path))?;
             let is_sqlite_file = self.downloads.is_sqlite_file(path, entry)?;
@@ -275,4 +281,10 @@ impl<'a> InPlace<'a> {
         files.sort_unstable_by_key(|file| file.path);
         Ok(files)
     }
+}
+
+/// Whether the database at `live_path` has the same content as the SQLite file `copy`. This writes nothing.
+fn has_same_content(live_path: &Path, copy: &Path) -> Result<bool> {
+    let is_same = PageWriter::begin(live_path)?.has_content_of(&SqliteFile::open(copy)?)?;
+    Ok(is_same)
 }
