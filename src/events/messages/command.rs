@@ -52,8 +52,8 @@ pub fn run(words: &[String], message: &Message, timeout: Duration) -> Result<(),
     command.env_remove("NOTIFY_SOCKET");
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(errors.try_clone()?);
     let mut child = command.spawn()?;
-    // The mail fits into the pipe, so this does not block. If the program exits without reading it, its exit code
-    // decides.
+    // A message has a few kilobytes at most, so it fits into the pipe and this does not block. If the program exits without
+    // reading it, its exit code decides.
     let _ = child.stdin.take().map(|mut stdin| stdin.write_all(mail(words, message).as_bytes()));
     let deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
@@ -102,6 +102,14 @@ fn output_tail(output: &File, words: &[String]) -> io::Result<String> {
     bytes.truncate(count);
     // An argument of one or two bytes hides nothing, and would match all over the text.
     let secrets = words.iter().skip(1).filter(|word| word.len() > 2);
+    // The bytes may begin in the middle of an argument. Masking shortens the text, which could bring that rest into view.
+    if offset > 0 {
+        let rests = secrets
+            .clone()
+            .flat_map(|secret| (0..secret.len()).map(move |at| &secret.as_bytes()[at..]));
+        let rest_bytes = rests.filter(|rest| bytes.starts_with(rest)).map(<[u8]>::len).max();
+        bytes.drain(..rest_bytes.unwrap_or(0));
+    }
     let text = String::from_utf8_lossy(&bytes).into_owned();
     let text = secrets.fold(text, |text, secret| text.replace(secret, "***"));
     let (_, end) =
@@ -166,6 +174,14 @@ mod tests {
         assert_eq!((sent.matches("words").count(), sent.matches('é').count()), (200, 1000));
         let curl = words(&["/usr/bin/curl", "--user", "me:p@ss"]);
         assert!(mail(&curl, &message).starts_with("Subject: "));
+    }
+
+    #[test]
+    fn an_argument_that_is_cut_by_the_start_of_the_tail_is_not_shown() {
+        let secret = "abcdefghij".repeat(40);
+        let mut output = File::from(memfd_create("output", MemfdFlags::CLOEXEC).unwrap());
+        write!(output, "{secret} and {secret}").unwrap();
+        assert_eq!(output_tail(&output, &words(&["curl", &secret])).unwrap(), "and ***");
     }
 
     #[test]
