@@ -5,13 +5,14 @@
 //! [`drill`] takes these steps:
 //!
 //! 1. It finds the newest *moment*, a restore point that lists the position of each database.
-//! 2. It restores each database as of that moment. The pages must have the checksum that the cluster had, and SQLite
-//!    must find no corruption.
+//! 2. It restores each database as of that moment, and reads any later files too. The pages must have the checksum that
+//!    the cluster had, and SQLite must find no corruption.
 //! 3. One database, the *tree*, stores the ordinary files, and refers to *blocks*, the pieces of large files. The drill
 //!    reads the blocks that are new since the last drill. A drill of all databases also reads a sample of the older
 //!    ones.
 //! 4. A drill of all databases then checks the *kept copies*, which hold the daily, weekly, monthly and named restore
 //!    points.
+//! 5. An exhaustive drill finally reads the blocks that only earlier states use.
 //!
 //! Blocks are numbered in the order in which files first used them. A [`DrillCursor`] in the *catalog*, the backup's
 //! index, has the number of the newest block that was read, and that of the last one that was sampled.
@@ -23,8 +24,9 @@ use serde::{Deserialize, Serialize};
 
 use super::error::{BackupError, Shortfall, io_at};
 use super::layout::{
-    BlockManifest, Catalog, CopyContent, DrillCursor, HOUR_MS, Moment, MomentSearch, block_name,
-    check_stored_block, kept_directory, missing_block, position_after, read_block, stored_blocks,
+    BlockManifest, Catalog, CopyContent, DrillCursor, HOUR_MS, LineInfo, Moment, MomentSearch,
+    block_name, check_stored_block, kept_directory, missing_block, position_after, read_block,
+    stored_blocks,
 };
 use super::restore::{Candidate, Freshness, PageReader, Plan, ScratchCopy, Wanted};
 use super::storage::Target;
@@ -39,12 +41,15 @@ const SAMPLE_BYTES_MAX: u64 = 10_000_000_000;
 /// Lists the blocks that the files of a restored tree use, each with its number, in the order of those numbers.
 pub type BlockLister<'a> = &'a dyn Fn(&Path) -> std::io::Result<Vec<(i64, Block)>>;
 
-/// How a drill checks the blocks.
+/// How a drill finds the blocks, and how much it reads.
 #[derive(Clone, Copy)]
+// RENAME BlockCheck -> DrillOptions
 pub struct BlockCheck<'a> {
+    // RENAME list -> list_blocks
     pub list: BlockLister<'a>,
     /// Whether every block and every kept copy is read, as for `litefs-py backup drill`. That includes those that
     /// earlier drills have read, and the blocks that only earlier states use.
+    // RENAME reads_all -> is_exhaustive
     pub reads_all: bool,
 }
 
@@ -52,6 +57,8 @@ pub struct BlockCheck<'a> {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct DrillFindings {
     /// Whether the drill was of all databases, and not of a selection.
+    #[serde(rename = "is_of_all")]
+    // RENAME is_of_all -> covers_all_databases
     pub is_of_all: bool,
     /// How many databases were restored and found intact.
     pub proven: usize,
@@ -73,9 +80,216 @@ pub struct DrillFindings {
     pub cursor: Option<DrillCursor>,
 }
 
+impl DrillFindings {
+    /// Records a failure, unless there was an earlier one.
+    fn note_failure(&mut self, why: String) {
+        self.failure.get_or_insert(why);
+    }
+}
+
+/// Restores all databases, or `only` these, one at a time into the directory `scratch`. When the drill runs on a node,
+/// `position_of` returns that node's position of a database. At the same transaction id, the node and the backup must
+/// have the same checksum.
+pub fn drill(
+    target: &Target,
+    catalog: &Catalog,
+    only: Option<&BTreeSet<DatabaseName>>,
+    scratch: &Path,
+    position_of: &dyn Fn(&DatabaseName) -> Option<Position>,
+    options: BlockCheck<'_>,
+) -> DrillFindings {
+    let mut findings = DrillFindings { is_of_all: only.is_none(), ..DrillFindings::default() };
+    let moment = find_and_check_moment(target, catalog, &mut findings);
+    let tree_blocks = Vec::new();
+    let mut drill =
+        Drill { target, catalog, scratch, position_of, options, moment, tree_blocks, findings };
+    drill.check_databases(only);
+
+    let Drill { tree_blocks, mut findings, .. } = drill;
+    if findings.is_of_all
+        && let Err(error) = check_kept_copies(target, catalog, options, &mut findings)
+    {
+        findings.note_failure(format!("a kept state cannot be restored: {error}"));
+    }
+    if options.reads_all
+        && findings.failure.is_none()
+        && let Err(error) = check_earlier_blocks(target, &tree_blocks)
+    {
+        findings.note_failure(format!("a file of an earlier state cannot be restored: {error}"));
+    }
+    findings
+}
+
+/// The arguments of [`drill`] while it restores the databases, and its results so far.
+struct Drill<'a> {
+    target: &'a Target,
+    catalog: &'a Catalog,
+    scratch: &'a Path,
+    position_of: &'a dyn Fn(&DatabaseName) -> Option<Position>,
+    options: BlockCheck<'a>,
+    moment: Option<Moment>,
+    /// The blocks that the restored tree uses, with their numbers.
+    tree_blocks: Vec<(i64, Block)>,
+    findings: DrillFindings,
+}
+
+impl Drill<'_> {
+    /// Restores each database that was not deleted, or `only` these, and records the results.
+    fn check_databases(&mut self, only: Option<&BTreeSet<DatabaseName>>) {
+        let catalog = self.catalog;
+        for (name, line) in
+            catalog.live().filter(|(name, _)| only.is_none_or(|only| only.contains(*name)))
+        {
+            match self.restore_database(name, line) {
+                Ok(restored) => match find_corruption(restored.path()) {
+                    // The checksum was right, so the cluster's own data are corrupt, and another upload would not help.
+                    Some(why) => self.findings.note_failure(format!(
+                        "SQLite finds {name} damaged, as the cluster has it: {why}"
+                    )),
+                    None => self.findings.proven += 1,
+                },
+                Err(error) => {
+                    self.findings.note_failure(error.to_string());
+                    if error.is_damage() {
+                        self.findings.damaged.push(name.clone());
+                    } else if matches!(error, BackupError::Storage { .. }) {
+                        // The other databases would only wait for the same failure.
+                        break;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Restores one database, whose newest backup files are in the directory that `line` describes.
+    ///
+    /// A damaged block counts as damage of the tree, because blocks are sent again only with the tree's next full copy.
+    fn restore_database(
+        &mut self,
+        name: &DatabaseName,
+        line: &LineInfo,
+    ) -> Result<ScratchCopy, BackupError> {
+        let (target, catalog) = (self.target, self.catalog);
+        let plan = plan_and_check_later_files(target, catalog, name, self.moment.as_ref())?;
+        if let Some(own) = (self.position_of)(name)
+            && own.txid == plan.position.txid
+            && own != plan.position
+        {
+            let why = format!("it results in {}, and this node has {own}", plan.position);
+            return Err(target.damaged(&line.directory(name), why));
+        }
+        let restored = ScratchCopy::download(target, &plan, self.scratch)?;
+        if line.has_blocks {
+            self.tree_blocks = (self.options.list)(restored.path())
+                .map_err(io_at("reading the blocks of", restored.path()))?;
+            let cursor = if self.options.reads_all {
+                DrillCursor::default()
+            } else {
+                catalog.summary.drill_cursor
+            };
+            check_blocks(target, &self.tree_blocks, cursor, &mut self.findings)?;
+        }
+        Ok(restored)
+    }
+}
+
+/// Finds the moment that a restore of everything would take. Records a failure if a later moment is damaged, or if the
+/// moment names a database that is gone from the backup.
+fn find_and_check_moment(
+    target: &Target,
+    catalog: &Catalog,
+    findings: &mut DrillFindings,
+) -> Option<Moment> {
+    let (moment, failure) = match search_newest_moment(target, catalog) {
+        // The moment is not the newest one, because a later one is damaged.
+        Ok((moment, Freshness::Older(Shortfall::Damaged(why)))) => (moment, Some(why)),
+        // Uploads that merely lag are no damage. The status of the backup reports them.
+        Ok((moment, _)) => (moment, None),
+        Err(error) => (None, Some(error.to_string())),
+    };
+    // The drill goes through the catalog's databases, so it would miss one that only the moment names. The catalog may
+    // just be outdated, in which case `Plan::for_moment` finds the database in a newer one.
+    let positions = moment.iter().flat_map(|moment| &moment.positions);
+    let mut unlisted = positions.filter(|(name, _)| !catalog.databases().contains_key(*name));
+    let lost = unlisted
+        .find_map(|(name, position)| Plan::for_moment(target, catalog, name, *position).err());
+    findings.failure = failure.or(lost.map(|error| error.to_string()));
+    moment
+}
+
+/// Returns the newest moment that has all databases, and whether the backup shows signs of a later one.
+fn search_newest_moment(
+    target: &Target,
+    catalog: &Catalog,
+) -> Result<(Option<Moment>, Freshness), BackupError> {
+    let (is_needed, time_limit_ms) = (&|_: &DatabaseName| true, None);
+    let search = MomentSearch::new(target, catalog, time_limit_ms, is_needed)?;
+    let (time_ms, positions) =
+        search.moment.as_ref().map_or_default(|moment| (moment.time_ms, moment.positions.clone()));
+    let candidate = Candidate { target, catalog, search: &search, is_needed, positions, time_ms };
+    let freshness = candidate.check_freshness(time_limit_ms)?;
+    Ok((search.moment, freshness))
+}
+
+/// Lists the files that restore a database as of the moment, as a restore of its directory would. A restore of the
+/// database alone may use later files too, so those are downloaded and checked here.
+fn plan_and_check_later_files(
+    target: &Target,
+    catalog: &Catalog,
+    name: &DatabaseName,
+    moment: Option<&Moment>,
+) -> Result<Plan, BackupError> {
+    let newest = Plan::new(target, catalog, name, Wanted::Newest)?;
+    let in_moment = moment.and_then(|moment| moment.positions.get(name));
+    let Some(position) = in_moment.filter(|position| **position != newest.position) else {
+        return Ok(newest);
+    };
+    let plan = Plan::for_moment(target, catalog, name, *position)?;
+    // A plan's first file is its full copy. If a new one was uploaded since the moment, it may be the repair of damage
+    // that the moment's files still have. The drill then tests the newest state instead.
+    if plan.files.first() != newest.files.first() && plan.time_ms < newest.time_ms {
+        return Ok(newest);
+    }
+    for file in newest.files.iter().filter(|file| !plan.files.contains(file)) {
+        PageReader::open(target, file)?.finish()?;
+    }
+    Ok(plan)
+}
+
+/// Reads the chosen blocks of the restored tree. A drill of all databases also checks that all blocks exist. Damage
+/// does not end the check: each unreadable block goes into `findings`, and the first damage is returned at the end.
+fn check_blocks(
+    target: &Target,
+    blocks: &[(i64, Block)],
+    cursor: DrillCursor,
+    findings: &mut DrillFindings,
+) -> Result<(), BackupError> {
+    if blocks.is_empty() {
+        return Ok(());
+    }
+    let mut damage = None;
+    if findings.is_of_all {
+        let stored = stored_blocks(target)?;
+        let missing = blocks.iter().find(|(_, block)| !stored.contains(&block_name(target, block)));
+        damage = missing.map(|(_, block)| missing_block(target, block));
+    }
+    let (chosen, cursor) = choose_blocks(blocks, cursor, findings.is_of_all);
+    for block in chosen {
+        match read_block(target, &block) {
+            Err(error) if error.is_damage() => {
+                findings.damaged_blocks.push(block.id);
+                damage.get_or_insert(error);
+            }
+            read => _ = read?,
+        }
+    }
+    findings.cursor = damage.is_none().then_some(cursor);
+    damage.map_or(Ok(()), Err)
+}
+
 /// Chooses the blocks to read: all that are newer than the cursor, and with `takes_sample` also the next of the older
 /// ones, wrapping around at the end. Returns them with the cursor for the next drill.
-fn choose(
+fn choose_blocks(
     blocks: &[(i64, Block)],
     cursor: DrillCursor,
     takes_sample: bool,
@@ -103,177 +317,20 @@ fn choose(
     (new.iter().chain(sample).map(|(_, block)| *block).collect(), cursor)
 }
 
-/// Reads the chosen blocks of the restored tree. A drill of all databases also checks that all blocks exist. Damage
-/// does not end the check: each unreadable block goes into `findings`, and the first damage is returned at the end.
-fn check_blocks(
-    target: &Target,
-    blocks: &[(i64, Block)],
-    cursor: DrillCursor,
-    findings: &mut DrillFindings,
-) -> Result<(), BackupError> {
-    if blocks.is_empty() {
-        return Ok(());
-    }
-    let mut damage = None;
-    if findings.is_of_all {
-        let stored = stored_blocks(target)?;
-        let missing = blocks.iter().find(|(_, block)| !stored.contains(&block_name(target, block)));
-        damage = missing.map(|(_, block)| missing_block(target, block));
-    }
-    let (chosen, cursor) = choose(blocks, cursor, findings.is_of_all);
-    for block in chosen {
-        match read_block(target, &block) {
-            Err(error) if error.is_damage() => {
-                findings.damaged_blocks.push(block.id);
-                damage.get_or_insert(error);
-            }
-            read => _ = read?,
-        }
-    }
-    findings.cursor = damage.is_none().then_some(cursor);
-    damage.map_or(Ok(()), Err)
-}
-
-/// Restores all databases, or `only` these, one at a time into the directory `scratch`. When the drill runs on a node,
-/// `position_of` returns that node's position of a database. At the same transaction id, the node and the backup must
-/// have the same checksum.
-pub fn drill(
-    target: &Target,
-    catalog: &Catalog,
-    only: Option<&BTreeSet<DatabaseName>>,
-    scratch: &Path,
-    position_of: &dyn Fn(&DatabaseName) -> Option<Position>,
-    blocks: BlockCheck<'_>,
-) -> DrillFindings {
-    let cursor =
-        if blocks.reads_all { DrillCursor::default() } else { catalog.summary.drill_cursor };
-    let mut findings = DrillFindings { is_of_all: only.is_none(), ..DrillFindings::default() };
-    let moment = newest_moment(target, catalog, &mut findings);
-    // The blocks that the restored tree uses.
-    let mut used = Vec::new();
-    // `live` gives each database that was not deleted, with its newest *line*: the directory of its backup files.
-    for (name, line) in
-        catalog.live().filter(|(name, _)| only.is_none_or(|only| only.contains(*name)))
-    {
-        // Restore the database, and check its blocks if it is the tree.
-        let restored = plan_database(target, catalog, name, moment.as_ref()).and_then(|plan| {
-            if let Some(own) = position_of(name)
-                && own.txid == plan.position.txid
-                && own != plan.position
-            {
-                let why = format!("it results in {}, and this node has {own}", plan.position);
-                return Err(target.damaged(&line.directory(name), why));
-            }
-            let copy = ScratchCopy::download(target, &plan, scratch)?;
-            if line.has_blocks {
-                used = (blocks.list)(copy.path())
-                    .map_err(io_at("reading the blocks of", copy.path()))?;
-                check_blocks(target, &used, cursor, &mut findings)?;
-            }
-            Ok(copy)
-        });
-        // Record the result. If the checksum was right, corruption is in the cluster's own data, and another upload
-        // would not help. So only a failed restore puts the database into `damaged`.
-        let failure = match &restored {
-            Ok(copy) => find_corruption(copy.path())
-                .map(|why| format!("SQLite finds {name} damaged, as the cluster has it: {why}")),
-            Err(error) => Some(error.to_string()),
-        };
-        findings.proven += usize::from(failure.is_none());
-        findings.failure = findings.failure.or(failure);
-        match restored {
-            Err(error) if error.is_damage() => findings.damaged.push(name.clone()),
-            // The other databases would only wait for the same failure.
-            Err(BackupError::Storage { .. }) => break,
-            _ => {}
-        }
-    }
-    if findings.is_of_all
-        && let Err(error) = check_copies(target, catalog, blocks, &mut findings)
-    {
-        findings.failure.get_or_insert(format!("a kept state cannot be restored: {error}"));
-    }
-    if blocks.reads_all && findings.failure.is_none() {
-        let failure = check_earlier_blocks(target, &used).err();
-        findings.failure =
-            failure.map(|error| format!("a file of an earlier state cannot be restored: {error}"));
-    }
-    findings
-}
-
-/// Finds the moment that a restore of everything would take. It sets `findings.failure` if a later moment is damaged,
-/// or if the moment names a database that is gone from the backup.
-fn newest_moment(
-    target: &Target,
-    catalog: &Catalog,
-    findings: &mut DrillFindings,
-) -> Option<Moment> {
-    // Search with all databases needed, and without a time limit. Then check whether a later moment should exist.
-    let is_needed = &|_: &_| true;
-    let checked = MomentSearch::new(target, catalog, None, is_needed).and_then(|search| {
-        let (time_ms, positions) = search
-            .moment
-            .as_ref()
-            .map_or_default(|moment| (moment.time_ms, moment.positions.clone()));
-        let freshness =
-            Candidate { target, catalog, search: &search, is_needed, positions, time_ms }
-                .check_freshness(None)?;
-        Ok((search.moment, freshness))
-    });
-    let (moment, failure) = match checked {
-        Ok((moment, Freshness::Older(Shortfall::Damaged(why)))) => (moment, Some(why)),
-        // Uploads that merely lag are no damage. The status of the backup reports them.
-        Ok((moment, _)) => (moment, None),
-        Err(error) => (None, Some(error.to_string())),
-    };
-    // The drill goes through the catalog's databases, so it would miss one that only the moment names. The catalog may
-    // just be outdated, in which case `Plan::for_moment` finds the database in a newer one.
-    let positions = moment.iter().flat_map(|moment| &moment.positions);
-    let mut unlisted = positions.filter(|(name, _)| !catalog.databases().contains_key(*name));
-    let lost = unlisted
-        .find_map(|(name, position)| Plan::for_moment(target, catalog, name, *position).err());
-    findings.failure = failure.or(lost.map(|error| error.to_string()));
-    moment
-}
-
-/// Lists the files that restore a database as of the moment, as a restore of its directory would. A restore of the
-/// database alone may use later files too, so those are downloaded and checked here.
-fn plan_database(
-    target: &Target,
-    catalog: &Catalog,
-    name: &DatabaseName,
-    moment: Option<&Moment>,
-) -> Result<Plan, BackupError> {
-    let newest = Plan::new(target, catalog, name, Wanted::Newest)?;
-    let in_moment = moment.and_then(|moment| moment.positions.get(name));
-    let Some(position) = in_moment.filter(|position| **position != newest.position) else {
-        return Ok(newest);
-    };
-    let plan = Plan::for_moment(target, catalog, name, *position)?;
-    // A plan's first file is its full copy. If the newest state has a later one, that is tested. The moment's files may
-    // be the damaged ones that it was uploaded to replace.
-    if plan.files.first() != newest.files.first() && plan.time_ms < newest.time_ms {
-        return Ok(newest);
-    }
-    for file in newest.files.iter().filter(|file| !plan.files.contains(file)) {
-        PageReader::open(target, file)?.finish()?;
-    }
-    Ok(plan)
-}
-
 /// Checks that all kept copies and their blocks exist, and reads one copy of each database, another one each day.
 /// Damage does not end the check: it goes into `findings`, and the first is returned at the end.
-fn check_copies(
+fn check_kept_copies(
     target: &Target,
     catalog: &Catalog,
-    check: BlockCheck<'_>,
+    options: BlockCheck<'_>,
     findings: &mut DrillFindings,
 ) -> Result<(), BackupError> {
     if catalog.summary.kept.is_empty() {
         return Ok(());
     }
-    let stored: BTreeSet<_> = target.storage.list(&kept_directory(), "")?.into_iter().collect();
-    let blocks: BTreeSet<_> =
+    let stored_files: BTreeSet<_> =
+        target.storage.list(&kept_directory(), "")?.into_iter().collect();
+    let stored_block_ids: BTreeSet<_> =
         stored_blocks(target)?.iter().filter_map(|name| Block::id_in(name)).collect();
     // The number of the day since 1970, which selects the copy to read.
     let day =
@@ -284,10 +341,10 @@ fn check_copies(
             let Some(content) = &copy.content else { continue };
             let is_todays_turn = index == day % history.copies.len();
             // Trying to read a missing file produces the error that reports it.
-            let is_missing = !stored.contains(&format!("{}.ltx", content.file));
+            let is_missing = !stored_files.contains(&format!("{}.ltx", content.file));
             // A damaged copy cannot be uploaded again, so the scheduled drills report it only once.
-            if check.reads_all || ((is_todays_turn || is_missing) && !content.is_damaged) {
-                match read_copy(target, content, copy.position) {
+            if options.reads_all || ((is_todays_turn || is_missing) && !content.is_damaged) {
+                match read_kept_copy(target, content, copy.position) {
                     Err(error) if error.is_damage() => {
                         findings.damaged_copies.push((name.clone(), content.file.clone()));
                         damage.get_or_insert(error);
@@ -296,8 +353,8 @@ fn check_copies(
                 }
             }
             // Missing blocks are also reported only once.
-            if check.reads_all || !content.lacks_blocks {
-                match check_list(target, content, &blocks) {
+            if options.reads_all || !content.lacks_blocks {
+                match check_copy_has_blocks(target, content, &stored_block_ids) {
                     Err(error) if error.is_damage() => {
                         findings.incomplete_copies.push(content.file.clone());
                         damage.get_or_insert(error);
@@ -311,7 +368,7 @@ fn check_copies(
 }
 
 /// Reads a kept copy to its end, and fails unless it has this position and the right checksum.
-fn read_copy(
+fn read_kept_copy(
     target: &Target,
     content: &CopyContent,
     position: Position,
@@ -326,7 +383,7 @@ fn read_copy(
 }
 
 /// Fails unless the blocks that a kept copy of the tree needs are among the stored ones.
-fn check_list(
+fn check_copy_has_blocks(
     target: &Target,
     content: &CopyContent,
     stored: &BTreeSet<BlockId>,
@@ -356,10 +413,10 @@ mod tests {
             (1..=1000).map(|id| (id, Block { id, sha256: [0; 32], bytes: 4 << 20 })).collect();
         let ids = |chosen: Vec<Block>| chosen.iter().map(|block| block.id).collect::<Vec<_>>();
         let (chosen, mut cursor) =
-            choose(&blocks, DrillCursor { newest: 998, sampled: 0 }, WITHOUT_SAMPLE);
+            choose_blocks(&blocks, DrillCursor { newest: 998, sampled: 0 }, WITHOUT_SAMPLE);
         assert_eq!(ids(chosen), [999, 1000]);
         for day in 0..101 {
-            let (chosen, next) = choose(&blocks, cursor, WITH_SAMPLE);
+            let (chosen, next) = choose_blocks(&blocks, cursor, WITH_SAMPLE);
             assert_eq!(ids(chosen), (1..=10).map(|id| day % 100 * 10 + id).collect::<Vec<_>>());
             cursor = next;
         }

@@ -4,11 +4,13 @@
 //! and fails if the backup has only older ones. [`download()`] applies a plan's files, which a [`PageReader`] decodes.
 
 mod download;
+mod freshness;
 mod joint_plan;
 mod pages;
 mod plan;
 
 pub use download::{ScratchCopy, download};
-pub use joint_plan::{Candidate, Freshness, JointPlan, TOLERANCE_MS};
+pub use freshness::{Candidate, Freshness, TOLERANCE_MS};
+pub use joint_plan::JointPlan;
 pub use pages::PageReader;
-pub use plan::{Plan, Wanted, chain};
+pub use plan::{Plan, Wanted, files_to_apply};

@@ -1,9 +1,9 @@
 //! Finds the files in a backup *target* (a bucket or a directory) that give one state of one database.
 //!
-//! The target's *catalog* lists the database's *lines*. Each is a directory with a full ("whole") copy, and LTX files
-//! with the later changes. Those are in *levels*, where a file of a higher level covers a longer time. A [`Plan`] has
-//! the full copy, and then from each level the files that continue it, the highest level first. A missing file is an
-//! error, never an older state.
+//! The target's index, the *catalog*, lists the database's *lines*. A line is a directory with a full copy, and LTX
+//! files with the later changes. A new one begins about once a day. The changes are in *levels*, where a file of a higher
+//! level covers a longer time. A [`Plan`] has the full copy, and then from each level the files that continue it, the
+//! highest level first. A missing file is an error, never an older state.
 //!
 //! For example, transaction 100 may take the full copy at 40, then 41-90 from level 2, 91-98 from level 1, and 99-100
 //! from level 0.
@@ -61,19 +61,7 @@ impl Plan {
             Wanted::Newest => i64::MAX,
             Wanted::At(ms) => ms,
             Wanted::Position(txid, checksum) => {
-                // Try each line that began at or before this transaction, the newest first.
-                let mut nearest = None;
-                for line in lines.iter().rev().filter(|line| line.first <= txid) {
-                    let plan = Self::in_line(target, database, line, wanted)?;
-                    let found = plan.position;
-                    if found.txid == txid && checksum.is_none_or(|sum| sum == found.checksum) {
-                        return Ok(plan);
-                    }
-                    nearest = nearest.max(Some(found));
-                }
-                let nearest =
-                    nearest.map_or_else(|| format!("{:016x}", oldest.first.0), |at| at.to_string());
-                return Err(BackupError::NoPosition { name, nearest });
+                return Self::at_position(target, database, lines, txid, checksum);
             }
         };
         // For a time, the line is the last one that had begun by then.
@@ -84,6 +72,28 @@ impl Plan {
             return Err(BackupError::Deleted { name, at: utc(ended_ms) });
         }
         Self::in_line(target, database, line, wanted)
+    }
+
+    /// Tries each line that began at or before the transaction `txid`, the newest first.
+    fn at_position(
+        target: &Target,
+        database: &DatabaseName,
+        lines: &[LineInfo],
+        txid: Txid,
+        checksum: Option<Checksum>,
+    ) -> Result<Self, BackupError> {
+        let mut nearest = None;
+        for line in lines.iter().rev().filter(|line| line.first <= txid) {
+            let plan = Self::in_line(target, database, line, Wanted::Position(txid, checksum))?;
+            let found = plan.position;
+            if found.txid == txid && checksum.is_none_or(|sum| sum == found.checksum) {
+                return Ok(plan);
+            }
+            nearest = nearest.max(Some(found));
+        }
+        let oldest_txid = lines.first().map_or(0, |oldest| oldest.first.0);
+        let nearest = nearest.map_or_else(|| format!("{oldest_txid:016x}"), |at| at.to_string());
+        Err(BackupError::NoPosition { name: database.clone(), nearest })
     }
 
     /// Finds a state that a moment (a restore point) names. The moment was written after that state, so the target is
@@ -109,32 +119,32 @@ impl Plan {
         })
     }
 
-    /// Finds a database in a daily, weekly, monthly or named state, which has its own chain of copies outside the
-    /// lines. Returns `None` if the state does not have this database.
+    /// Finds a database in a daily, weekly, monthly or named restore point. Those are stored outside the lines, as a
+    /// series of full copies and differences. Returns `None` if the state does not have this database.
     pub(crate) fn for_kept_state(
         target: &Target,
         catalog: &Catalog,
         database: &DatabaseName,
         state: &KeptState,
     ) -> Result<Option<Self>, BackupError> {
-        let chain = catalog.copies(database);
-        let Some(last) = chain.iter().position(|copy| copy.is_of(state)) else { return Ok(None) };
-        let Some(content) = &chain[last].content else {
+        let copies = catalog.copies(database);
+        let Some(last) = copies.iter().position(|copy| copy.is_of(state)) else { return Ok(None) };
+        let Some(content) = &copies[last].content else {
             let why = format!("its copy of {} could not be made", utc(state.time_ms));
             return Err(target.damaged(database.as_str(), why));
         };
         // The state needs the last full copy up to its own, and the differences that follow that.
         let mut files = Vec::new();
-        for content in chain[..=last].iter().filter_map(|copy| copy.content.as_ref()) {
-            if content.is_whole {
+        for part in copies[..=last].iter().filter_map(|copy| copy.content.as_ref()) {
+            if part.is_whole {
                 files.clear();
             }
-            files.push(content.pages_path());
+            files.push(part.pages_path());
         }
         let (page_size, pages) = (content.page_size, content.pages);
         Ok(Some(Self {
             files,
-            position: chain[last].position,
+            position: copies[last].position,
             time_ms: state.time_ms,
             page_size,
             pages,
@@ -154,12 +164,12 @@ impl Plan {
         wanted: Wanted,
     ) -> Result<Self, BackupError> {
         let directory = line.directory(database);
-        // A line that was copied here from the other kind of storage has other names for its levels.
+        // Level 0 is `0000` on S3 and `ltx/0` in a directory, and the line may have been copied from one to the other.
         let target = &target.for_line(&directory)?;
-        let files = match chain(target, &directory, line, wanted) {
+        let files = match files_to_apply(target, &directory, line, wanted) {
             // While the leader adds files, a directory's listing may skip one and show the next (readdir(3)). So a gap
             // is believed only if a second listing has it too.
-            Err(BackupError::Gap { .. }) => chain(target, &directory, line, wanted),
+            Err(BackupError::Gap { .. }) => files_to_apply(target, &directory, line, wanted),
             files => files,
         }?;
         let files: Vec<_> = files.iter().map(|file| file.path(target, &directory)).collect();
@@ -199,7 +209,7 @@ fn check_size(target: &Target, path: &str) -> Result<(), BackupError> {
 
 /// The files of a line that lead to the wanted state, in the order in which they are applied. Fails with
 /// [`BackupError::Gap`] if they stop short of it because a file is missing.
-pub fn chain(
+pub fn files_to_apply(
     target: &Target,
     directory: &str,
     line: &LineInfo,
@@ -210,48 +220,62 @@ pub fn chain(
         Wanted::Position(txid, _) => Ok(file.last <= txid),
         Wanted::At(ms) => Ok(header_of(target, &file.path(target, directory))?.timestamp_ms <= ms),
     };
-    let mut chain = vec![FileName::whole(line.whole)];
-    // The last transaction in the chain so far.
-    let mut reached = line.whole;
+    let mut chain = Chain { files: vec![FileName::whole(line.whole)], end: line.whole };
     // The last transaction that the line is known to have, from the catalog or from any file.
     let mut line_end = line.position.txid;
-    // Whether the first file that is too late for the wanted state connects to the chain. Only the value from the last
-    // pass counts, which is for level 0, because that level has every upload.
     let mut next_file_connects = false;
     for level in (0..=BRIDGE_LEVEL).rev() {
-        let files = files_of(target, directory, level, reached)?;
-        // A bridge is uploaded before its file of level 0, so it does not prove that the lower levels reach as far.
+        let files = files_of(target, directory, level, chain.end)?;
+        // A *bridge* is a new leader's first file, which replaces any late uploads of the last leader. It is uploaded
+        // before its file of level 0, so it does not prove that the lower levels reach as far.
         if let Some(last_file) = files.last()
             && level != BRIDGE_LEVEL
         {
             line_end = line_end.max(last_file.last);
         }
         let (early_enough, too_late) = files.split_at(partition_point(&files, is_wanted)?);
-        // An upload that seemed to fail may have arrived, and was repeated from the same transaction to a later one. So
-        // several files can begin alike, and the longest of them is taken.
-        let longest_files =
-            early_enough.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last);
-        let mut reached_before_last_file = reached;
-        for file in longest_files {
-            if file.follows(reached) {
-                chain.push(*file);
-                reached_before_last_file = reached;
-                reached = file.last;
-            }
+        let last_file_start = chain.append(early_enough);
+        // Level 0 has every upload, so it has the file that comes after the wanted state. That file either follows the
+        // chain, or is a longer repetition of the chain's last file.
+        if level == 0
+            && let Some(next_file) = too_late.first()
+        {
+            next_file_connects = next_file.follows(chain.end) || next_file.follows(last_file_start);
         }
-        // The next file either follows the chain, or is a longer repetition of the chain's last file.
-        next_file_connects = too_late
-            .first()
-            .is_some_and(|file| file.follows(reached) || file.follows(reached_before_last_file));
     }
     // A chain may end before the line does only because the next file is too late, or because it has the exact
     // transaction. Otherwise, a file is missing.
-    let is_exact = matches!(wanted, Wanted::Position(txid, _) if txid == reached);
-    if reached < line_end && !next_file_connects && !is_exact {
+    let is_exact = matches!(wanted, Wanted::Position(txid, _) if txid == chain.end);
+    if chain.end < line_end && !next_file_connects && !is_exact {
         cov_mark::hit!(restore_finds_a_gap);
-        return Err(BackupError::Gap { place: target.url_of(directory), after: reached.0 });
+        return Err(BackupError::Gap { place: target.url_of(directory), after: chain.end.0 });
     }
-    Ok(chain)
+    Ok(chain.files)
+}
+
+/// A full copy, and files of which each continues the one before.
+struct Chain {
+    files: Vec<FileName>,
+    /// The last transaction of the last file.
+    end: Txid,
+}
+
+impl Chain {
+    /// Appends those files of one level that continue the chain. Returns where the chain ended before the last of them,
+    /// or its unchanged end if there is none.
+    fn append(&mut self, files: &[FileName]) -> Txid {
+        // An upload that seemed to fail may have arrived, and was repeated from the same transaction to a later one. So
+        // several files can begin alike, and the longest of them is taken.
+        let longest_files = files.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last);
+        let mut previous_end = self.end;
+        for file in longest_files {
+            if file.follows(self.end) {
+                self.files.push(*file);
+                previous_end = std::mem::replace(&mut self.end, file.last);
+            }
+        }
+        previous_end
+    }
 }
 
 /// How many of the first files are wanted, by a binary search that can fail. Times rise with transactions.

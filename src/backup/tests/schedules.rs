@@ -178,7 +178,7 @@ fn another_cluster_is_refused_until_it_takes_over() {
     (0..9).for_each(|_| world.write(&other, "a", 8));
     assert!(matches!(world.round(&mut other), Err(BackupError::OtherCluster { .. })));
     assert_eq!(files(&world), before);
-    other.claim_state.takes_over = true;
+    other.claim_state.may_take_over = true;
     world.settle(&mut other);
     world.write(&first, "a", 8);
     assert!(matches!(world.round(&mut first), Err(BackupError::Displaced { .. })));

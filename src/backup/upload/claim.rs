@@ -3,17 +3,13 @@
 //!
 //! The target's *catalog* is its index, a series of numbered revisions. It lists the *lines* of each database, each a
 //! full copy with the later changes. To *claim* the catalog, a leader stores a new random token, a [`BackupClaim`], on
-//! a quorum, and writes it into the next revision. The next leader reads that token, and [`claim`] decides by it:
+//! a quorum, and writes it into the next revision. The next leader reads that token, and so learns whose backup it has
+//! found ([`Ownership`]).
 //!
-//! | The catalog's claim is | The leader |
-//! |---|---|
-//! | known to this cluster | continues the backup, unless that has transactions that the cluster lacks (a *fork*) |
-//! | that of the cluster from which this one was restored | continues the backup if the original is gone |
-//! | unknown | refuses, unless it takes the catalog *by force*, after which each database gets a new line |
-//!
-//! A clone of the cluster knows the same claims. So it can claim the catalog if it has all that the backup has. The
-//! original's leader then finds an unknown claim in the middle of its term, and takes the catalog back by force. The
-//! clone does not know that new claim, and is refused from then on.
+//! A clone of the cluster knows the same tokens. So it can claim the catalog if it has all that the backup has. The
+//! original's leader then finds an unknown token in the middle of its term, but with the catalog's `lineage` unchanged,
+//! a random number that only a takeover replaces. It takes the catalog back, and the clone, which does not know the new
+//! token, is refused from then on.
 //!
 //! # Rules
 //!
@@ -33,7 +29,6 @@ use crate::layout::{Catalog, DrillCursor, LineInfo, files_of, header_of, positio
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
-use litefs_py_config::BackupTarget;
 use litefs_py_logic::cluster::{BackupClaim, BackupClaims};
 use litefs_py_logic::ltx::Header;
 
@@ -45,13 +40,12 @@ const THREADS_MAX: usize = 16;
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ClaimState {
     /// Whether an operator allows it to take the catalog from another cluster.
-    pub takes_over: bool,
-    /// The lineage of the catalog that this leader had earlier in its term. The lineage is a random number that changes
-    /// only when a catalog is taken by force, so a foreign claim with the same lineage is that of a clone.
+    pub may_take_over: bool,
+    /// The `lineage` of the catalog that this leader had earlier in its term.
     pub lineage: Option<u64>,
-    /// The claim of a failed attempt, which the next attempt reuses. The nodes remember only a limited number of
-    /// claims. With a new one for each attempt, they would soon forget the one that is in the catalog.
-    pub unused: Option<BackupClaim>,
+    /// The token of a failed attempt, which the next attempt reuses. The nodes remember only a limited number of
+    /// tokens. With a new one for each attempt, they would soon forget the one that is in the catalog.
+    pub retry_token: Option<BackupClaim>,
 }
 
 /// A catalog that this leader has claimed.
@@ -64,8 +58,56 @@ pub struct Claimed {
 /// The leader that had claimed the catalog before this one.
 pub struct Predecessor {
     pub claim: BackupClaim,
-    /// The databases whose lines it was extending, and for which it owed no bridge.
+    /// The databases whose lines were still *open*, so that it may have been adding files to them. The lines that it had
+    /// not finished taking over from its own predecessor are left out.
     pub open_lines: BTreeSet<DatabaseName>,
+}
+
+impl Predecessor {
+    /// The leader that has written this catalog. Returns `None` if it has left no line open.
+    fn from_catalog(catalog: &Catalog) -> Option<Self> {
+        if !catalog.live().any(|(_, line)| line.is_open) {
+            return None;
+        }
+        let open = catalog.live().filter(|(_, line)| line.is_open && !line.needs_bridge);
+        let open_lines = open.map(|(name, _)| name.clone()).collect();
+        Some(Self { claim: catalog.summary.claim, open_lines })
+    }
+}
+
+/// Whose backup a leader has found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Ownership {
+    /// This cluster's. The leader continues it, unless it has transactions that the cluster lacks (a *fork*).
+    Ours,
+    /// That of the cluster from which this one was restored at this time. It is continued if the original is gone.
+    Original { restored_ms: i64 },
+    /// A clone has claimed it during this leader's term. The leader takes it over.
+    ClaimedByClone,
+    /// It is new, or an operator has released it. The leader takes it over.
+    Free,
+    /// Another cluster's. The leader leaves it alone.
+    Foreign,
+}
+
+impl Ownership {
+    /// Judges an existing catalog by the tokens that a quorum knows.
+    fn new(catalog: &Catalog, known_tokens: &BackupClaims, claim_state: &ClaimState) -> Self {
+        let token = catalog.summary.claim;
+        let is_known = known_tokens.knows(token);
+        if !is_known && claim_state.lineage == Some(catalog.summary.lineage) {
+            Self::ClaimedByClone
+        } else if claim_state.may_take_over || known_tokens.is_abandoned(token) {
+            // A token is abandoned if it is from before `litefs-py recover`, which gives up later transactions.
+            Self::Free
+        } else if !is_known {
+            Self::Foreign
+        } else if let Some(restored_ms) = known_tokens.restored_ms(token) {
+            Self::Original { restored_ms }
+        } else {
+            Self::Ours
+        }
+    }
 }
 
 /// Claims the catalog, or creates one. It changes nothing in the target unless the claim is allowed.
@@ -78,70 +120,45 @@ pub fn claim(
         Err(BackupError::NoCatalog { .. }) => (Catalog::default(), true),
         catalog => (catalog?, false),
     };
-    // A quorum confirms that this node still leads, and says which claims this cluster knows.
-    let claims = cluster.confirm()?;
-
-    // Decide whose catalog this is.
-    let previous = catalog.summary.clone();
-    let is_known = claims.knows(previous.claim);
-    let takes_back_from_clone = !is_known && claim_state.lineage == Some(previous.lineage);
-    // A claim is abandoned if it is from before `litefs-py recover`, whose operator has given up later transactions.
-    let by_force = is_new
-        || takes_back_from_clone
-        || claim_state.takes_over
-        || claims.is_abandoned(previous.claim);
-    if !by_force && !is_known {
-        return Err(BackupError::OtherCluster { place: target.url_of(""), name: previous.cluster });
-    }
-    // This is set if the present cluster was made by restoring this backup.
-    let restored_ms = claims.restored_ms(previous.claim);
-    // A line is open if the last leader was still adding to it. This leader may be able to continue it.
-    let mut predecessor = None;
-    if !by_force && restored_ms.is_none() && catalog.live().any(|(_, line)| line.is_open) {
-        let open = catalog.live().filter(|(_, line)| line.is_open && !line.needs_bridge);
-        let open_lines = open.map(|(name, _)| name.clone()).collect();
-        predecessor = Some(Predecessor { claim: previous.claim, open_lines });
-    }
+    // A quorum confirms that this node still leads, and says which tokens this cluster knows.
+    let known_tokens = cluster.confirm()?;
+    let previous_token = catalog.summary.claim;
+    let ownership = match Ownership::new(&catalog, &known_tokens, claim_state) {
+        Ownership::ClaimedByClone => Ownership::ClaimedByClone,
+        _ if is_new => Ownership::Free,
+        Ownership::Foreign => {
+            let name = catalog.summary.cluster;
+            return Err(BackupError::OtherCluster { place: target.url_of(""), name });
+        }
+        ownership => ownership,
+    };
+    // This comes first, because it needs to see which lines are open.
+    let predecessor =
+        if ownership == Ownership::Ours { Predecessor::from_catalog(&catalog) } else { None };
 
     // Find out how far the backup really reaches, and check that this cluster's history continues it.
     close_lines(target, &mut catalog)?;
     let committed = cluster.committed();
-    if !by_force {
-        if let Some(restored_ms) = restored_ms {
-            check_original_is_gone(context, &catalog, restored_ms)?;
-        } else if claims.is_forked(previous.claim) || is_ahead(&catalog, &committed) {
-            // The fork is stored on a quorum, because `is_ahead` would miss it once this cluster has committed more.
-            cluster.store_claims(BackupClaims::from_fork(previous.claim))?;
-            return Err(BackupError::Fork { place: target.url_of("") });
-        }
+    if let Ownership::Original { restored_ms } = ownership {
+        check_original_is_gone(context, &catalog, restored_ms)?;
+    } else if ownership == Ownership::Ours
+        && (known_tokens.is_forked(previous_token) || is_ahead(&catalog, &committed))
+    {
+        // The fork is stored on a quorum, because `is_ahead` would miss it once this cluster has committed more.
+        cluster.store_claims(BackupClaims::from_fork(previous_token))?;
+        return Err(BackupError::Fork { place: target.url_of("") });
     }
     let now_ms = check_clock(context, &catalog)?;
 
     // Prepare and write the next revision. `moments_since_ms` is the time from which the backup has restore points.
     catalog.summary.moments_since_ms.get_or_insert(now_ms.max(catalog.summary.time_ms));
     catalog.summary.addresses = cluster.addresses();
-    // After a claim by force, the lines may hold another history. Marking them as stale gives each database a new line.
-    // The results of earlier test restores (drills) prove nothing any more.
-    if by_force {
-        catalog.summary.lineage = rand::random();
-        catalog.summary.drill = None;
-        catalog.summary.proven_ms = None;
-        catalog.summary.drill_cursor = DrillCursor::default();
-        let live: Vec<_> = catalog.live().map(|(name, _)| name.clone()).collect();
-        for name in &live {
-            catalog.change_line(name, |line| line.is_stale = true);
-        }
+    if matches!(ownership, Ownership::ClaimedByClone | Ownership::Free) {
+        reset_after_takeover(&mut catalog);
     }
-    catalog.summary.cluster = cluster.name();
-    catalog.summary.claim = match claim_state.unused {
-        Some(unused) => unused,
-        None => cluster.new_claim()?,
-    };
-    claim_state.unused = Some(catalog.summary.claim);
     catalog.summary.index = committed.index;
-    catalog.write(target)?;
-    *claim_state = ClaimState { lineage: Some(catalog.summary.lineage), ..ClaimState::default() };
-    if takes_back_from_clone {
+    write_claim(context, &mut catalog, claim_state)?;
+    if ownership == Ownership::ClaimedByClone {
         tracing::error!(
             url = target.url_of(""),
             "a clone of this cluster had claimed the backup, and is refused from now on; give it a target of its own"
@@ -150,23 +167,34 @@ pub fn claim(
     Ok(Claimed { catalog, predecessor })
 }
 
-/// Fails unless a leader could use this target: it is read, and a small file is created, read and removed. Whose backup
-/// it has is left to the claim, because an operator may take that over.
-pub fn check_target(settings: &BackupTarget) -> Result<(), BackupError> {
-    let target = Target::open(settings)?;
-    match Catalog::read(&target) {
-        Ok(_) | Err(BackupError::NoCatalog { .. }) => {}
-        Err(error) => return Err(error),
+/// After a takeover, the lines may hold another history. Marking them as stale gives each database a new line. The
+/// results of earlier test restores (drills) prove nothing any more.
+fn reset_after_takeover(catalog: &mut Catalog) {
+    catalog.summary.lineage = rand::random();
+    catalog.summary.drill = None;
+    catalog.summary.proven_ms = None;
+    catalog.summary.drill_cursor = DrillCursor::default();
+    let live: Vec<_> = catalog.live().map(|(name, _)| name.clone()).collect();
+    for name in &live {
+        catalog.change_line(name, |line| line.is_stale = true);
     }
-    let name = format!(".probe-{:016x}", rand::random::<u64>());
-    target.storage.create(&name, &target.seal(&name, name.as_bytes())?)?;
-    let read = target.read_all(&name, name.len() as u64);
-    target.storage.remove(std::slice::from_ref(&name))?;
-    if read? == name.as_bytes() {
-        Ok(())
-    } else {
-        Err(target.damaged(&name, "it is not what was written"))
-    }
+}
+
+/// Writes the next revision of the catalog, with a token of this leader.
+fn write_claim(
+    context: &UploadContext,
+    catalog: &mut Catalog,
+    claim_state: &mut ClaimState,
+) -> Result<(), BackupError> {
+    catalog.summary.cluster = context.cluster.name();
+    catalog.summary.claim = match claim_state.retry_token {
+        Some(token) => token,
+        None => context.cluster.new_claim()?,
+    };
+    claim_state.retry_token = Some(catalog.summary.claim);
+    catalog.write(&context.target)?;
+    *claim_state = ClaimState { lineage: Some(catalog.summary.lineage), ..ClaimState::default() };
+    Ok(())
 }
 
 /// Returns the time on which a quorum agrees. Fails if that is earlier than what the backup has, because a restore by
@@ -184,7 +212,7 @@ pub fn check_clock(context: &UploadContext, catalog: &Catalog) -> Result<i64, Ba
 }
 
 /// For a cluster that was restored from this backup at `restored_ms`: fails if the original cluster has written to it
-/// since, or still listens. Only otherwise does the restored one continue the backup automatically.
+/// since, or still listens. Call [`close_lines`] first, which brings the time of the last write up to date.
 fn check_original_is_gone(
     context: &UploadContext,
     catalog: &Catalog,
@@ -222,9 +250,27 @@ fn is_ahead(catalog: &Catalog, committed: &Committed) -> bool {
 /// Records in the catalog how far the last leader's open lines really reach, and closes them. That leader may have
 /// uploaded files after its last revision.
 fn close_lines(target: &Target, catalog: &mut Catalog) -> Result<(), BackupError> {
+    for (name, header) in read_last_headers(target, catalog)? {
+        catalog.change_line(&name, |line| {
+            line.is_open = false;
+            line.is_damaged |= header.is_err();
+        });
+        if let Ok(Some(header)) = header {
+            catalog.change_line(&name, |line| line.position = position_after(&header));
+            catalog.summary.time_ms = catalog.summary.time_ms.max(header.timestamp_ms);
+            catalog.summary.stored_ms = catalog.summary.stored_ms.max(Some(header.timestamp_ms));
+        }
+    }
+    Ok(())
+}
+
+/// A database with the result of [`last_header`] for its line.
+type LastHeader = (DatabaseName, Result<Option<Header>, BackupError>);
+
+/// Calls [`last_header`] for each open line. Damage concerns only one line, so it is returned with that line's database.
+/// Any other error fails the whole call.
+fn read_last_headers(target: &Target, catalog: &Catalog) -> Result<Vec<LastHeader>, BackupError> {
     let open: Vec<_> = catalog.live().filter(|(_, line)| line.is_open).collect();
-    // Returns each database with the result of `last_header`. Damage concerns only that one line, so it stays in the
-    // inner result. Any other error fails the whole claim.
     let read_headers = |lines: &[(&DatabaseName, &LineInfo)]| -> Result<Vec<_>, BackupError> {
         let mut headers = Vec::new();
         for (name, line) in lines {
@@ -242,18 +288,7 @@ fn close_lines(target: &Target, catalog: &mut Catalog) -> Result<(), BackupError
         let joined = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
         joined.map(|share| share.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
     });
-    for (name, header) in headers_by_share?.into_iter().flatten() {
-        catalog.change_line(&name, |line| {
-            line.is_open = false;
-            line.is_damaged |= header.is_err();
-        });
-        if let Ok(Some(header)) = header {
-            catalog.change_line(&name, |line| line.position = position_after(&header));
-            catalog.summary.time_ms = catalog.summary.time_ms.max(header.timestamp_ms);
-            catalog.summary.stored_ms = catalog.summary.stored_ms.max(Some(header.timestamp_ms));
-        }
-    }
-    Ok(())
+    Ok(headers_by_share?.into_iter().flatten().collect())
 }
 
 /// The header of a line's last file, if the catalog does not know of that file.

@@ -24,7 +24,8 @@ use std::io::BufReader;
 use std::os::unix::fs::FileExt;
 
 use super::blocks::remove_unneeded;
-use super::job::{LocalFile, UploadContext};
+use super::job::UploadContext;
+use super::local_file::LocalFile;
 use crate::drill::DrillFindings;
 use crate::error::{BackupError, io_at};
 use crate::layout::{

@@ -6,31 +6,21 @@
 //!
 //! The [session](super::session) creates a [`Job`], a thread calls [`Job::run`], and the job goes back to the session
 //! with its results in its fields. Only the session enters those into the *catalog*, the index of the backup.
-//!
-//! # Rules
-//!
-//! - **Files go to the local disk first.** A backup file is written locally, and uploaded after the read transaction
-//!   has ended. Without this, a slow target would hold back checkpoints, and the WAL would grow for as long.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{self, Seek};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::blocks::remove_unneeded;
 use super::copying::{Copying, sweep};
-use super::line::LineWriter;
-use crate::cluster::{Cluster, DatabaseVersion, Pause, ReadTransaction};
-use crate::error::{BackupError, io_at};
-use crate::layout::{FileName, LineInfo, began_ms_of, remove_moments};
-use crate::scratch::unnamed_file;
+use super::line::{Extension, LineWriter};
+use crate::cluster::{Cluster, DatabaseVersion, Pause};
+use crate::error::BackupError;
+use crate::layout::{LineInfo, began_ms_of, remove_moments};
 use crate::storage::Target;
-use litefs_py_base::{Checksum, DatabaseName};
+use litefs_py_base::DatabaseName;
 use litefs_py_blocks::BlockId;
 use litefs_py_logic::cluster::BackupClaim;
-use litefs_py_logic::ltx::{Header, LitestreamEncoder, WalSpan, lock_page};
-use litefs_py_store::PageSet;
 
 /// One piece of work for one thread. A `claim` is the token of the job's leader. The job compares it with the catalog's
 /// before it removes files that a later leader might need.
@@ -43,7 +33,7 @@ pub enum Job {
         before_ms: i64,
         claim: BackupClaim,
     },
-    /// Removes the restore points from before a time.
+    /// Removes the restore points (*moments*) from before a time.
     MomentRemoval {
         horizon_ms: i64,
     },
@@ -130,20 +120,20 @@ impl Upload {
             )?;
         }
         self.is_inherited = false;
-        // A bridge whose upload has failed may still arrive, and a second one would overlap it. So that line is given up.
+        // A *bridge* is a new leader's first file in an inherited line. One whose upload has failed may still arrive, and
+        // a second one would overlap it. So that line is given up.
         self.writer.take_if(|writer| writer.needs_bridge() && writer.has_unconfirmed_file);
-        if let Some(writer) = &mut self.writer {
-            let has_extended = writer.extend(context, pause)?;
-            if has_extended {
-                if self.block_retry.is_some() {
-                    writer.retry_skipped(context)?;
-                }
-                if !writer.stored.covers(&self.wanted) {
-                    // This node's files do not have the wanted state yet, so the session tries again.
-                    return Err(BackupError::Busy(self.database.clone()));
-                }
-                return Ok(());
+        if let Some(writer) = &mut self.writer
+            && writer.extend(context, pause)? == Extension::Done
+        {
+            if self.block_retry.is_some() {
+                writer.retry_skipped(context)?;
             }
+            if !writer.stored.covers(&self.wanted) {
+                // This node's files do not have the wanted state yet, so the session tries again.
+                return Err(BackupError::Busy(self.database.clone()));
+            }
+            return Ok(());
         }
         // There is no line to extend, or the database no longer fits its line.
         self.writer = None;
@@ -167,77 +157,4 @@ pub struct UploadContext {
     pub cluster: Arc<dyn Cluster>,
     pub scratch: PathBuf,
     pub target: Target,
-}
-
-/// An LTX file on the local disk that is ready to be uploaded, and is encrypted already if the target has a key.
-pub struct LocalFile {
-    /// Its path in the target.
-    path: String,
-    file: File,
-    time_ms: i64,
-}
-
-impl LocalFile {
-    /// Makes a file for the line in `directory`, with the `changed` pages of a read transaction, or with all for `None`.
-    pub fn make(
-        context: &UploadContext,
-        transaction: &dyn ReadTransaction,
-        directory: &str,
-        name: FileName,
-        changed: Option<&PageSet>,
-        time_ms: i64,
-    ) -> Result<Self, BackupError> {
-        let DatabaseVersion { position, page_size, pages, .. } = transaction.version();
-        let header = Header {
-            page_size,
-            commit: pages,
-            min_txid: name.first,
-            max_txid: name.last,
-            timestamp_ms: time_ms,
-            // Litestream restores only files without checksums of the database. So those fields stay 0, and the
-            // checksum goes into the node id, which Litestream ignores.
-            pre_apply: Checksum(0),
-            node_id: position.checksum.0,
-            wal: WalSpan::default(),
-        };
-        let count = changed.map_or(u64::from(pages), |changed| changed.iter().count() as u64);
-        let candidates: Box<dyn Iterator<Item = u32>> = match changed {
-            Some(changed) => Box::new(changed.iter()),
-            None => Box::new(1..=pages),
-        };
-        // A changed page may have been truncated since, and LTX files never have SQLite's lock page.
-        let mut numbers = candidates.filter(|pgno| *pgno <= pages && *pgno != lock_page(page_size));
-        let mut next_page = |page: &mut Vec<u8>| {
-            numbers.next().map(|pgno| transaction.page(pgno, page).map(|()| pgno)).transpose()
-        };
-        Self::encode(context, name.path(&context.target, directory), header, count, &mut next_page)
-    }
-
-    /// Makes a file with at most `count` pages. `next_page` fills in one page after the other and returns its number,
-    /// or `None` at the end.
-    pub fn encode(
-        context: &UploadContext,
-        path: String,
-        header: Header,
-        count: u64,
-        mut next_page: impl FnMut(&mut Vec<u8>) -> Result<Option<u32>, BackupError>,
-    ) -> Result<Self, BackupError> {
-        let file = unnamed_file(&context.scratch, count * u64::from(header.page_size))?;
-        let writing = io_at("writing a file in", &context.scratch);
-        let encoding = |error| writing(io::Error::other(error));
-        // The pages go through the LTX encoder, and then through the sealer, which encrypts if the target has a key.
-        let sealer = context.target.sealer(&path, file).map_err(&writing)?;
-        let mut encoder = LitestreamEncoder::new(sealer, header).map_err(encoding)?;
-        let mut page = Vec::new();
-        while let Some(pgno) = next_page(&mut page)? {
-            encoder.page(pgno, &page).map_err(encoding)?;
-        }
-        let mut file = encoder.finish().map_err(encoding)?.finish().map_err(&writing)?;
-        file.rewind().map_err(&writing)?;
-        Ok(Self { path, file, time_ms: header.timestamp_ms })
-    }
-
-    pub fn send(mut self, target: &Target) -> Result<(), BackupError> {
-        target.storage.put(&self.path, &mut self.file, self.time_ms)
-    }
 }

@@ -9,12 +9,18 @@
 mod blocks;
 pub mod claim;
 mod copying;
+mod full_copy;
 pub mod job;
+mod levels;
 mod line;
+mod local_file;
 mod pending_moments;
+mod probe;
+mod removals;
 mod retention;
 pub mod session;
 mod uploader;
+mod worker;
 
-pub use claim::check_target;
+pub use probe::check_target;
 pub use uploader::{HANDOVER_TIMEOUT, UploadProgress, Uploader};

@@ -5,7 +5,7 @@
 //! moment whose data are copied, so that it lasts longer:
 //!
 //! 1. After a midnight, [`Retention::note_midnight`] enters the last moment before it into the *catalog*, the backup's
-//!    index, as a *pending* state. [`Retention::name`] does the same for `litefs-py backup keep`.
+//!    index, as a *pending* state. [`Retention::keep_named`] does the same for `litefs-py backup keep`.
 //! 2. A [`Copying`] job copies the state's data out of the lines.
 //! 3. When the settings no longer ask for the state's midnight, [`Retention::plan`] drops it from the catalog, and a
 //!    [`Copying`] job drops the copies that only it needed.
@@ -17,8 +17,8 @@
 //!
 //! - **A pending state holds its source.** No line or moment expires while a kept state is still to be copied from it.
 //!   Without this, a full disk on the leader would cost a named restore point.
-//! - **Expiry advances slowly.** States do not expire by the clock, but as of the catalog's `expiry_ms`. That is
-//!   normally the last midnight. From one midnight to the next, it advances by at most one day more than it should.
+//! - **Expiry advances slowly.** States do not expire by the wall clock, but by the *retention clock* in the catalog.
+//!   That is normally the last midnight, and catches up with a jump of the wall clock by only one day at each midnight.
 //!   Without this, one start with clocks that are years ahead would remove a year of backups.
 
 use std::collections::BTreeSet;
@@ -34,6 +34,7 @@ use crate::layout::{
     Catalog, HOUR_MS, KeptState, Moment, MomentSearch, Stage, find_unneeded, mark_damaged,
 };
 use crate::restore::{Candidate, Freshness};
+use litefs_py_base::DatabaseName;
 use litefs_py_base::date::{civil_time_at, unix_ms_of};
 use litefs_py_config::BackupSettings;
 
@@ -42,8 +43,8 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 /// The state of a midnight is looked for after this delay, when its uploads have ended.
 const MIDNIGHT_DELAY_MS: i64 = 60_000;
 
-/// With daily states, the catalog's `expiry_ms` advances by at most this much for each midnight.
-const EXPIRY_STEP_MAX_MS: i64 = 2 * DAY_MS;
+/// At each midnight, the retention clock advances by at most this much more than the regular step.
+const CATCH_UP_MAX_MS: i64 = DAY_MS;
 
 /// Files that the catalog has dropped stay for this long, for the restores that are reading them.
 const SWEEP_DELAY_MS: i64 = HOUR_MS;
@@ -52,7 +53,7 @@ const RETRY_DELAY_MS: i64 = 10 * 60_000;
 
 /// The midnights in UTC whose states the settings keep at this time: those that began the last `keep_daily` days, the
 /// last `keep_weekly` weeks and the last `keep_monthly` months. A week begins on Monday.
-fn midnights(settings: &BackupSettings, now_ms: i64) -> BTreeSet<i64> {
+fn retained_midnights(settings: &BackupSettings, now_ms: i64) -> BTreeSet<i64> {
     let today = civil_time_at(now_ms, Offset::UTC).start_of_day();
     let monday = today.saturating_sub(i64::from(today.weekday().to_monday_zero_offset()).days());
     let periods = [
@@ -66,14 +67,36 @@ fn midnights(settings: &BackupSettings, now_ms: i64) -> BTreeSet<i64> {
     all.map(unix_ms_of).collect()
 }
 
+/// Until when the cluster had the state of `moment`, which `search` has found as the last one before a midnight. That is
+/// the midnight, unless the backup shows that there was, or may have been, a later state, as during an outage.
+fn valid_until_ms(
+    context: &UploadContext,
+    catalog: &Catalog,
+    search: &MomentSearch,
+    moment: &Moment,
+    midnight_ms: i64,
+) -> Result<i64, BackupError> {
+    let Moment { time_ms, positions, .. } = moment.clone();
+    let (target, is_needed) = (&context.target, &all_databases);
+    let candidate = Candidate { target, catalog, search, is_needed, positions, time_ms };
+    Ok(match candidate.check_freshness(Some(midnight_ms))? {
+        Freshness::Older(_) => time_ms,
+        Freshness::Current | Freshness::Unlinked => midnight_ms,
+    })
+}
+
+/// The filter for a search that needs every database.
+fn all_databases(_: &DatabaseName) -> bool {
+    true
+}
+
 /// One leader's schedule for the kept states.
 #[derive(Default)]
 pub struct Retention {
     /// This is `None` until the first call of [`Self::plan`].
     settings: Option<BackupSettings>,
-    /// The latest midnight whose state the settings ask for. The catalog's `midnight_ms` is the latest that was
-    /// handled.
-    wanted_midnight_ms: Option<i64>,
+    /// The latest midnight whose state the settings ask for.
+    latest_midnight_ms: Option<i64>,
     /// When the next [`Copying`] job is due, if one is needed. 0 means at once.
     copying_due_ms: Option<i64>,
     /// When the next sweep is due, if one is needed.
@@ -108,29 +131,29 @@ impl Retention {
         settings: &BackupSettings,
     ) -> bool {
         self.settings = Some(settings.clone());
-        self.wanted_midnight_ms =
-            midnights(settings, context.cluster.now_ms() - MIDNIGHT_DELAY_MS).pop_last();
+        self.latest_midnight_ms =
+            retained_midnights(settings, context.cluster.now_ms() - MIDNIGHT_DELAY_MS).pop_last();
         self.expire(catalog)
     }
 
-    /// Drops from the catalog the unnamed states that no wanted midnight needs, and returns whether there were any. A
+    /// Drops from the catalog the unnamed states that no retained midnight needs, and returns whether there were any. A
     /// midnight needs the last state up to it.
     fn expire(&mut self, catalog: &mut Catalog) -> bool {
         let Some(settings) = &self.settings else { return false };
-        let expiry_ms = catalog.summary.expiry_ms.unwrap_or_default();
+        let clock_ms = catalog.summary.expiry_ms.unwrap_or_default();
         let states = &mut catalog.summary.kept;
         // A state is lost if its moment could not be read for copying. It then serves no midnight.
         let usable_times =
             || states.iter().filter(|state| state.stage != Stage::Lost).map(|state| state.time_ms);
-        let wanted_midnights = midnights(settings, expiry_ms.max(0));
-        let mut times_to_keep: BTreeSet<_> = wanted_midnights
+        let midnights = retained_midnights(settings, clock_ms.max(0));
+        let mut times_to_keep: BTreeSet<_> = midnights
             .iter()
             .filter_map(|midnight_ms| usable_times().rfind(|time_ms| time_ms <= midnight_ms))
             .collect();
-        // After a jump of the clocks, `expiry_ms` lags behind the last midnight. The states in between stay, unless the
-        // settings keep none at all.
-        let not_reached = expiry_ms..=catalog.summary.midnight_ms.unwrap_or_default();
-        if !wanted_midnights.is_empty() {
+        // After a jump of the wall clock, the retention clock lags behind the last midnight. The states in between stay,
+        // unless the settings keep none at all.
+        let not_reached = clock_ms..=catalog.summary.midnight_ms.unwrap_or_default();
+        if !midnights.is_empty() {
             times_to_keep.extend(usable_times().filter(|ms| not_reached.contains(ms)));
         }
         let count_before = states.len();
@@ -146,12 +169,12 @@ impl Retention {
     /// expire.
     pub fn oldest_needed_ms(&self, catalog: &Catalog) -> Option<i64> {
         let pending = catalog.summary.kept.iter().filter(|state| state.stage == Stage::Pending);
-        pending.map(|state| state.time_ms).chain(self.new_midnight_ms(catalog)).min()
+        pending.map(|state| state.time_ms).chain(self.unhandled_midnight_ms(catalog)).min()
     }
 
-    /// The wanted midnight, unless its state has been looked for already.
-    fn new_midnight_ms(&self, catalog: &Catalog) -> Option<i64> {
-        self.wanted_midnight_ms
+    /// The latest midnight, unless its state has been looked for already.
+    fn unhandled_midnight_ms(&self, catalog: &Catalog) -> Option<i64> {
+        self.latest_midnight_ms
             .filter(|ms| catalog.summary.midnight_ms.is_none_or(|last| *ms > last))
     }
 
@@ -161,36 +184,29 @@ impl Retention {
         context: &UploadContext,
         catalog: &mut Catalog,
     ) -> Result<bool, BackupError> {
-        let Some(midnight_ms) = self.new_midnight_ms(catalog) else { return Ok(false) };
-        let target = &context.target;
-        // Find the last moment before midnight that has all databases.
-        let is_needed = &|_: &_| true;
-        let search = MomentSearch::until(target, catalog, midnight_ms, is_needed)?;
+        let Some(midnight_ms) = self.unhandled_midnight_ms(catalog) else { return Ok(false) };
+        let search = MomentSearch::until(&context.target, catalog, midnight_ms, &all_databases)?;
         if let Some(moment) = &search.moment {
-            let Moment { time_ms, positions, .. } = moment.clone();
-            let candidate =
-                Candidate { target, catalog, search: &search, is_needed, positions, time_ms };
-            // The state counts for the time up to midnight, unless the backup shows that the cluster had, or may have
-            // had, a later state by then, as during an outage of the target.
-            let is_older =
-                matches!(candidate.check_freshness(Some(midnight_ms))?, Freshness::Older(_));
-            self.add(catalog, moment, if is_older { time_ms } else { midnight_ms });
+            let until_ms = valid_until_ms(context, catalog, &search, moment, midnight_ms)?;
+            self.add(catalog, moment, until_ms);
         }
-        // Move `expiry_ms` towards this midnight, by at most the distance from the previous wanted midnight, plus a
-        // day.
         let summary = &mut catalog.summary;
-        // With only weekly or monthly states, that distance is more than the one day that `EXPIRY_STEP_MAX_MS` allows
-        // for.
-        let beyond_one_day_ms = self.settings.as_ref().map_or(0, |settings| {
-            let previous_midnight_ms = midnights(settings, midnight_ms - 1).pop_last();
-            midnight_ms - previous_midnight_ms.unwrap_or(midnight_ms) - DAY_MS
-        });
-        let reachable_ms =
-            summary.expiry_ms.map_or(i64::MAX, |ms| ms + beyond_one_day_ms + EXPIRY_STEP_MAX_MS);
-        summary.expiry_ms = Some(midnight_ms.min(reachable_ms));
+        summary.expiry_ms = Some(self.next_clock_ms(summary.expiry_ms, midnight_ms));
         summary.midnight_ms = Some(midnight_ms);
         self.expire(catalog);
         Ok(true)
+    }
+
+    /// Advances the retention clock from `clock_ms` towards a midnight that has passed. With daily states, and a wall
+    /// clock that has jumped from 1 March to 1 June, it goes to 3 March, a day later to 5 March, and so on.
+    fn next_clock_ms(&self, clock_ms: Option<i64>, midnight_ms: i64) -> i64 {
+        let Some(clock_ms) = clock_ms else { return midnight_ms };
+        // With only weekly or monthly states, the regular step is longer than a day.
+        let step_ms = self.settings.as_ref().map_or(DAY_MS, |settings| {
+            let previous_midnight_ms = retained_midnights(settings, midnight_ms - 1).pop_last();
+            midnight_ms - previous_midnight_ms.unwrap_or(midnight_ms)
+        });
+        midnight_ms.min(clock_ms + step_ms + CATCH_UP_MAX_MS)
     }
 
     /// Makes this moment a kept state, which the cluster had until `until_ms`. If the moment is kept already, only that
@@ -223,7 +239,7 @@ impl Retention {
     }
 
     /// Keeps `moment`, which has to be the newest one, under a name.
-    pub fn name(
+    pub fn keep_named(
         &mut self,
         context: &UploadContext,
         catalog: &mut Catalog,
@@ -235,7 +251,8 @@ impl Retention {
         }
         // States can only be appended, so that of a midnight that has just passed goes in first.
         self.note_midnight(context, catalog)?;
-        // Restores to times before `horizon_ms` rely on kept states. The moment is still current, so it covers them.
+        // Before `horizon_ms`, lines may have expired, and restores rely on kept states. If the cluster has been idle for
+        // long, the newest moment is older than that, and was the cluster's state all the time.
         let until_ms = moment.time_ms.max(catalog.summary.horizon_ms);
         // The newest moment can be older than a kept state only if the clocks have gone back.
         let state = self.add(catalog, moment, until_ms).ok_or(BackupError::ClocksApart)?;
@@ -327,7 +344,7 @@ mod tests {
             keep_monthly: 3,
             ..BackupSettings::default()
         };
-        let all = midnights(&settings, parse_utc("2028-03-01 23:59").unwrap());
+        let all = retained_midnights(&settings, parse_utc("2028-03-01 23:59").unwrap());
         let all: Vec<_> = all.into_iter().map(|ms| utc(ms).replace(" 00:00:00.000Z", "")).collect();
         assert_eq!(
             all,
