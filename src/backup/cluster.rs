@@ -51,6 +51,7 @@ pub struct Committed {
     /// Whether the log has *records* that the tree lacks. A record is a change of a file that goes into the log at
     /// once, and into the tree only later. The other databases may then be ahead of the tree, so that a restored row
     /// could name a missing file.
+    // RENAME lacks_records -> tree_is_behind_log
     pub lacks_records: bool,
 }
 
@@ -62,8 +63,8 @@ pub type Pause = Arc<dyn Send + Sync>;
 pub struct BlockList {
     /// Each block with the number of its publication, which is 0 if no file has used it yet.
     pub blocks: Vec<(i64, Block)>,
-    /// Blocks that are created after this list have higher ids than this, and those that are published after it get
-    /// higher numbers.
+    /// A bound for both ids and publication numbers. A block that is created after this list gets a higher id, and one
+    /// that is published after it a higher number.
     pub last_number: i64,
     /// Keeps this node from deleting the blocks for as long as the list lives.
     pub pin: Pin,
@@ -106,6 +107,7 @@ pub trait Cluster: Send + Sync {
 
     /// Asks a quorum whether this node still leads, and waits until it has applied all that is committed. Returns the
     /// claims of this cluster's leaders that the quorum knows.
+    // RENAME confirm -> confirm_and_read_claims
     fn confirm(&self) -> Result<BackupClaims, BackupError>;
 
     /// Generates a claim, and stores it on a quorum.
@@ -120,12 +122,12 @@ pub trait Cluster: Send + Sync {
     /// Lists all blocks, or those that were published after a number. Returns `None` if the tree has format 1, which
     /// has no blocks.
     ///
-    /// `read_at` is when the caller began to read the tree, as a time since the machine's start. The list includes the
-    /// blocks of the state that it has read. If that is so long ago that some may have been deleted since, this fails.
+    /// `tree_read_at_uptime` is when the caller began to read the tree. The list includes the blocks of the state that
+    /// the caller has read. The call fails if the read is so old that some of those may have been deleted.
     fn list_blocks(
         &self,
         published_after: Option<i64>,
-        read_at: Duration,
+        tree_read_at_uptime: Duration,
     ) -> Result<Option<BlockList>, BackupError>;
 
     /// Reads a block. Returns `None` if it is lost: no node provides it, although the tree still has it.

@@ -18,10 +18,13 @@ const TAKE_OVER: &str =
 /// Why a backup, a restore or a test restore has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
+    // Input and output.
     #[error("{what} {} failed: {source}", path.display())]
     Io { what: &'static str, path: PathBuf, source: io::Error },
     #[error("{what} {place} failed: {why}")]
     Storage { what: &'static str, place: String, why: String },
+
+    // The configuration of a target.
     #[error(
         "{url:?} is not a valid target: write file:// and the path of a directory, such as file:///mnt/backup, \
          or s3://BUCKET/PREFIX"
@@ -48,6 +51,15 @@ pub enum BackupError {
     Key { place: String, why: &'static str },
     #[error("{} is not there; is its disk mounted?", path.display())]
     NoDirectory { path: PathBuf },
+
+    // Whose backup a target has.
+    #[error(
+        "{} cannot hold a backup: its file system has neither hard links nor RENAME_NOREPLACE, so two leaders could \
+         overwrite each other; use NFS, SMB or a bucket, for example through rclone serve s3",
+        path.display()
+    )]
+    // RENAME NoExclusiveName -> NoAtomicCreate
+    NoExclusiveName { path: PathBuf },
     /// The catalog was last written by a leader that this cluster does not know.
     #[error(
         "{place} has the backup of another cluster, named {name:?}, or this cluster was rolled back; {TAKE_OVER}"
@@ -59,6 +71,7 @@ pub enum BackupError {
     )]
     Fork { place: String },
     #[error("{place} belongs to the cluster that this one was restored from, {why}; {TAKE_OVER}")]
+    // RENAME OriginalLives -> OriginalStillRuns
     OriginalLives { place: String, why: String },
     #[error(
         "{place} holds a backup by Litestream {version}; litefs-py needs a directory of its own"
@@ -67,11 +80,15 @@ pub enum BackupError {
     #[error("{place} has no backup by litefs-py; check the URL")]
     NoCatalog { place: String },
     #[error("{place} was written by a later version of litefs-py; upgrade this one")]
+    // RENAME Newer -> WrittenByNewerVersion
     Newer { place: String },
     /// This leader is no longer the catalog's writer.
     #[error("another node has claimed {place}, or its catalog is gone")]
     Displaced { place: String },
+
+    // Writing a backup.
     #[error("the backup waits for a quorum: {0}")]
+    // RENAME NoMajority -> NoQuorum
     NoMajority(String),
     #[error("no quorum has clocks within 10 s of each other; set the clocks (NTP)")]
     ClocksApart,
@@ -93,6 +110,8 @@ pub enum BackupError {
     Block(#[from] BlockError),
     #[error(transparent)]
     Store(#[from] StoreError),
+
+    // Restoring.
     #[error("there is no backup of {0} here; litefs-py backup list shows the available backups")]
     NoBackup(DatabaseName),
     #[error("{name} was deleted or excluded at {at}; name an earlier time")]
@@ -121,31 +140,28 @@ pub enum BackupError {
         rfc3339(*time_ms)
     )]
     Older { time_ms: i64, why: Shortfall },
-    #[error(
-        "{} cannot hold a backup: its file system has neither hard links nor RENAME_NOREPLACE, so two leaders could \
-         overwrite each other; use NFS, SMB or a bucket, for example through rclone serve s3",
-        path.display()
-    )]
-    NoExclusiveName { path: PathBuf },
+
+    // Named restore points.
     #[error(
         "there is a restore point named {0:?} already; choose another name, or forget that one first"
     )]
     NameTaken(String),
     #[error("there is no restore point named {0:?}; litefs-py backup list shows them")]
+    // RENAME NoName -> UnknownRestorePoint
     NoName(String),
 }
 
 /// Why the state that the backup has for a time is not the one that the cluster had then.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Shortfall {
-    /// A later moment, or an object that says whether there is one, cannot be read.
+    /// A later restore point cannot be read, or the object that names the newest one cannot.
     #[error("{0}")]
     Damaged(String),
     #[error("the changes from {} on had not all been uploaded", utc(*since_ms))]
     Incomplete { since_ms: i64 },
     #[error("the cluster was down or did not reach the target after {}", utc(*since_ms))]
     Outage { since_ms: i64 },
-    /// The database has a later state, which is part of no restore point with the other databases.
+    /// The database has a later state, but no restore point combines that with the other databases.
     #[error("it has {name} as of {}, but only for a restore by itself", utc(*time_ms))]
     LaterAlone { name: DatabaseName, time_ms: i64 },
     #[error("beyond backup.keep, only daily, weekly, monthly and named states are kept")]

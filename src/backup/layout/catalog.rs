@@ -53,6 +53,8 @@ pub struct Summary {
     /// The result of the last drill, which is a test restore.
     pub drill: Option<DrillResult>,
     /// When the last drill of all databases ended that found nothing wrong.
+    #[serde(rename = "proven_ms")]
+    // RENAME proven_ms -> last_good_drill_ms
     pub proven_ms: Option<i64>,
     /// Since when every writer has recorded moments, the restore points that cover all databases.
     pub moments_since_ms: Option<i64>,
@@ -63,9 +65,13 @@ pub struct Summary {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<KeptState>,
     /// The last midnight for which a leader has tried to add a kept state.
+    #[serde(rename = "midnight_ms")]
+    // RENAME midnight_ms -> last_handled_midnight_ms
     pub midnight_ms: Option<i64>,
-    /// The time that counts as the present when the ages of kept states are judged. It is normally `midnight_ms`, but
+    /// The time that counts as the present when the ages of kept states are judged. It is normally that midnight, but
     /// follows a jump of the clocks only slowly, so that wrong clocks cannot expire all states at once.
+    #[serde(rename = "expiry_ms")]
+    // RENAME expiry_ms -> retention_clock_ms
     pub expiry_ms: Option<i64>,
 }
 

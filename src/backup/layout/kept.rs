@@ -5,6 +5,11 @@
 //! each database a *chain* of such *copies*, one for each kept state in which the database differs from the state
 //! before. The first copy has all pages, and each later one those that have changed. When no state needs a copy any
 //! more, it is merged into the next one, so the backup stores no page that nobody can restore.
+//!
+//! ```text
+//! kept states:  Monday      Tuesday, Wednesday          Thursday
+//! chain:        all pages   pages changed since Monday  pages changed since Tuesday
+//! ```
 
 use std::collections::BTreeSet;
 
@@ -28,7 +33,7 @@ pub enum Stage {
 pub struct KeptState {
     /// The time of the restore point.
     pub time_ms: i64,
-    /// The cluster is known to have had this state until then.
+    /// The cluster is known to have had this state up to and including this time.
     pub until_ms: i64,
     /// Its entry of the Raft log.
     pub index: u64,
@@ -49,10 +54,10 @@ impl KeptState {
 /// One link of a database's chain, which serves all kept states in a range of time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptCopy {
-    /// This copy serves the kept states from this time on.
+    /// The time of the first kept state that it serves.
     pub from_ms: i64,
-    /// It does not serve those from this time on, in which the database has changed or is gone. `None` means no end
-    /// yet.
+    /// The time of the first kept state that it no longer serves, because the database has changed or is gone. It is
+    /// `None` if there is no such state yet.
     pub until_ms: Option<i64>,
     /// The transaction id and the checksum of the database in this copy.
     pub position: Position,
@@ -69,12 +74,16 @@ pub struct CopyContent {
     /// The file name, without its extension, of the copy's pages. It equals `id` until a merge writes a new file.
     pub file: String,
     /// Whether it has all pages, and not only those that differ from the copy before.
+    #[serde(rename = "is_whole")]
+    // RENAME is_whole -> is_full_copy
     pub is_whole: bool,
     /// It could not be read, or builds on a copy that could not. Its files stay, because the storage may get them back.
     pub is_damaged: bool,
     pub page_size: u32,
     pub pages: u32,
     /// Whether it is a copy of the tree, the database of ordinary files, and so has a list of the blocks of large files.
+    #[serde(rename = "has_blocks")]
+    // RENAME has_blocks -> uses_blocks
     pub has_blocks: bool,
     /// Whether a test restore has missed some of those blocks. The files without them can still be restored.
     pub lacks_blocks: bool,
@@ -87,6 +96,7 @@ impl KeptCopy {
     }
 
     /// Whether this copy is the one for that state.
+    // RENAME is_of -> serves
     pub fn is_of(&self, state: &KeptState) -> bool {
         self.from_ms <= state.time_ms && self.until_ms.is_none_or(|ms| state.time_ms < ms)
     }
@@ -128,7 +138,8 @@ pub fn mark_damaged(chain: &mut [KeptCopy], file: &str) {
 pub fn find_unneeded(chain: &[KeptCopy], states: &[KeptState]) -> Option<usize> {
     (0..chain.len()).find(|index| {
         let is_needed = states.iter().any(|state| chain[*index].is_of(state));
-        // If the next copy has only differences, this one has to be merged into it first. Damage makes that impossible.
+        // If the next copy has only differences, this one has to be merged into it first, which is impossible if the next
+        // one is damaged. A next copy without content has no pages that build on this one.
         let next = chain.get(index + 1).and_then(|next| next.content.as_ref());
         let can_leave = next.is_none_or(|next| next.is_whole || !next.is_damaged);
         !is_needed && can_leave

@@ -1,6 +1,6 @@
 //! Describes *lines*, the unit in which a database is stored in a backup *target* (a bucket or a directory).
 //!
-//! A line is a directory in Litestream's layout, with one full ("whole") copy of the database, and LTX files with the
+//! A line is a directory in Litestream's layout, with one full copy of the database, and LTX files with the
 //! later changes. Those are in *levels*: level 0 has one file for each upload, and each higher level repeats the same
 //! changes in fewer files. Beside the full copy are its *sums*, the checksum of each page in 8 bytes, from which a
 //! later leader can tell which of its own pages differ.
@@ -33,8 +33,12 @@ pub struct LineInfo {
     /// The database's transaction at `began_ms`, which is the earliest that is restored from this line.
     pub first: Txid,
     /// The transaction of the full copy. It is earlier than `first` if the copy was duplicated from the line before.
+    #[serde(rename = "whole")]
+    // RENAME whole -> full_copy_txid
     pub whole: Txid,
     /// When the full copy was made.
+    #[serde(rename = "whole_ms")]
+    // RENAME whole_ms -> full_copy_ms
     pub whole_ms: i64,
     /// The line reaches at least this far.
     pub position: Position,
@@ -49,6 +53,8 @@ pub struct LineInfo {
     pub ended_ms: Option<i64>,
     /// Whether this is a line of the tree, the database of ordinary files, in format 2, which keeps large files in
     /// blocks.
+    #[serde(rename = "has_blocks")]
+    // RENAME has_blocks -> uses_blocks
     pub has_blocks: bool,
     /// Whether some of those blocks could not be sent, because the cluster had lost them. Each leader tries them again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -72,6 +78,8 @@ pub struct History {
     pub lines: Vec<LineInfo>,
     /// If this is set, the lines that began before this time have been dropped from `lines`, and their files are still
     /// to be removed.
+    #[serde(rename = "given_up_ms")]
+    // RENAME given_up_ms -> remove_before_ms
     pub given_up_ms: Option<i64>,
     /// Its copies for the daily, weekly, monthly and named states, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -91,6 +99,7 @@ impl History {
     }
 
     /// Whether the oldest line is of no use for a restore to `horizon_ms` or later. The live one stays, whatever its age.
+    // RENAME has_expired -> has_expired_line
     pub fn has_expired(&self, horizon_ms: i64) -> bool {
         self.spans().next().and_then(|(_, until_ms)| until_ms).is_some_and(|ms| ms <= horizon_ms)
     }
@@ -134,7 +143,8 @@ pub fn began_ms_of(name: &str) -> Option<i64> {
     parse_utc(&format!("{date}T{}", time.replace('-', ":")))
 }
 
-/// The name of an LTX file, which has the pages that the transactions `first` to `last` changed.
+/// The name of an LTX file, which has the pages that the transactions `first` to `last` changed. Names are ordered by
+/// `last`, which is the order in which the files of a level were made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileName {
     pub last: Txid,
@@ -144,6 +154,7 @@ pub struct FileName {
 
 impl FileName {
     /// The name of a full copy as of the transaction `last`.
+    // RENAME whole -> full_copy
     pub fn whole(last: Txid) -> Self {
         Self { last, first: Txid(1), level: WHOLE }
     }

@@ -17,9 +17,9 @@
 //!   log, and uploads it after the states that it refers to. Without this, the upload of the ordinary files could be
 //!   slower than that of a database, and a restored row would name a file that is missing.
 //! - **Moments form a chain.** Each names the moment before it, and says until when the cluster had that earlier state.
-//!   The [`Head`] says the same of the newest moment. A restore that finds a hole in this chain fails, and names the
-//!   state that it has. Without this, a lost object or an outage of the target would give an older state, and the
-//!   restore would report success.
+//!   The [`Head`] says the same of the newest moment. A restore checks this ([`crate::restore::Candidate`]), and fails at
+//!   a hole. Without this, a lost object or an outage of the target would give an older state, and the restore would
+//!   report success.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
@@ -67,8 +67,8 @@ pub struct Moment {
     pub exclude: Vec<String>,
     /// The path of the last moment that was written before it.
     pub previous: Option<String>,
-    /// The cluster had the state of the moment before until this time, give or take one `backup.interval`. A gap from
-    /// here to `time_ms` is an outage of the backup.
+    /// When the state of the previous moment ended, give or take one `backup.interval`. A gap from here to `time_ms` is
+    /// an outage of the backup.
     pub previous_until_ms: Option<i64>,
 }
 

@@ -184,6 +184,11 @@ impl Bucket {
         }
     }
 
+    /// Fails if the response reports an error.
+    fn expect_success(&self, name: &str, answer: Response<Body>) -> Result<(), BackupError> {
+        self.text(name, answer).map(drop)
+    }
+
     /// Returns the body of a response, or the error that the service reports in it.
     fn text(&self, name: &str, answer: Response<Body>) -> Result<String, BackupError> {
         self.text_or_failure(name, answer).map_err(|refusal| refusal.error)
@@ -293,7 +298,7 @@ impl Bucket {
             }
             let all = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
             let done = self.send("POST", name, &upload, &[], Payload::Bytes(all.as_bytes()))?;
-            self.text(name, done).map(drop)
+            self.expect_success(name, done)
         };
         send_all().inspect_err(|_| {
             // The upload is aborted if possible, because parts that stay cost money.
@@ -349,7 +354,7 @@ impl Bucket {
     ) -> Result<String, BackupError> {
         let value = answer.headers().get(header).and_then(|value| value.to_str().ok());
         let value = value.unwrap_or_default().to_owned();
-        self.text(name, answer).map(|_| value)
+        self.expect_success(name, answer).map(|()| value)
     }
 }
 
@@ -390,7 +395,7 @@ impl Storage for Bucket {
         }
         let answer =
             self.send("PUT", name, &[], &timestamp(time_ms), Payload::Part(content, 0..len))?;
-        self.text(name, answer).map(drop)
+        self.expect_success(name, answer)
     }
 
     fn create(&self, name: &str, bytes: &[u8]) -> Result<bool, BackupError> {
@@ -403,7 +408,7 @@ impl Storage for Bucket {
         if answer.status() == StatusCode::PRECONDITION_FAILED {
             return Ok(false);
         }
-        self.text(name, answer).map(|_| true)
+        self.expect_success(name, answer).map(|()| true)
     }
 
     fn copy(&self, from: &str, to: &str, time_ms: i64) -> Result<(), BackupError> {
@@ -418,7 +423,7 @@ impl Storage for Bucket {
             });
         }
         let answer = self.send("PUT", to, &[], &[source], Payload::Bytes(b""))?;
-        self.text(to, answer).map(drop)
+        self.expect_success(to, answer)
     }
 
     fn read(&self, name: &str, range: Range<u64>) -> Result<Option<Reader>, BackupError> {
@@ -442,7 +447,7 @@ impl Storage for Bucket {
             let body = format!("<Delete><Quiet>true</Quiet>{objects}</Delete>");
             let body = Payload::Bytes(body.as_bytes());
             let answer = self.send("POST", "", &[("delete", "")], &[], body)?;
-            self.text("", answer)?;
+            self.expect_success("", answer)?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Encrypts the files of a backup before they leave the machine, and decrypts any range of them.
 //!
-//! [`Sealer`] encrypts and [`Opener`] decrypts. An encrypted file has this layout:
+//! [`Sealer`] encrypts and [`Decryptor`] decrypts. An encrypted file has this layout:
 //!
 //! ```text
 //! "LFPYENC1" | salt (32 bytes) | chunk 0 | chunk 1 | ... | last chunk
@@ -36,7 +36,7 @@ const TAG_BYTES: usize = 8;
 const SALT_BYTES: usize = RANDOM_BYTES + 2 * TAG_BYTES;
 pub const HEADER_BYTES: u64 = (MAGIC.len() + SALT_BYTES) as u64;
 const CHUNK_BYTES: u64 = 64 << 10;
-/// A chunk with its authentication tag.
+/// A chunk with the 16 bytes of Poly1305 that authenticate it.
 const SEALED_CHUNK_BYTES: u64 = CHUNK_BYTES + 16;
 
 /// The shortest key that is accepted. HKDF does not slow down somebody who guesses, so a password is not enough.
@@ -62,11 +62,13 @@ impl Key {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
         let tag =
             |parts: &[&[u8]]| hmac::sign(&key, &parts.concat()).as_ref()[..TAG_BYTES].to_vec();
-        let directory = tag(&[b"folder", random, bound_directory(name).as_bytes()]);
-        [random, &tag(&[b"bound", random]), &directory].concat()
+        let mark = tag(&[b"bound", random]);
+        let directory_tag = tag(&[b"folder", random, bound_directory(name).as_bytes()]);
+        [random, &mark, &directory_tag].concat()
     }
 
-    /// Maps a name to another one that only the holder of the key can compute.
+    /// Maps a name to a hash that only the holder of the key can compute, for file names that would reveal content.
+    // RENAME disguise -> keyed_name
     pub fn disguise(&self, name: &str) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
         hex(&hmac::sign(&key, &[b"name", name.as_bytes()].concat()).as_ref()[..16])
@@ -75,9 +77,8 @@ impl Key {
     /// Fails if a file with this salt was written for another directory.
     fn check_directory(&self, name: &str, salt: &[u8]) -> io::Result<()> {
         let expected = self.salt(name, salt.get(..RANDOM_BYTES).unwrap_or_default());
-        // The random bytes and the mark are the salt without its last tag.
-        let has_mark =
-            expected.get(..SALT_BYTES - TAG_BYTES).is_some_and(|start| salt.starts_with(start));
+        let random_and_mark = expected.get(..RANDOM_BYTES + TAG_BYTES);
+        let has_mark = random_and_mark.is_some_and(|start| salt.starts_with(start));
         if has_mark && salt != expected {
             let why = "it belongs to another database or line, and was moved here";
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
@@ -96,8 +97,13 @@ impl Key {
 
 /// The directory that a file is bound to.
 ///
-/// Most files are in `<database>/<line>/<level>/`. A *line* has one full copy of the database and its later changes.
-/// The level is `ltx/N` in a directory, and `000N` in a bucket. The order of the arms matters.
+/// A *line* has one full copy of a database and its later changes. For `app.db` and its line `L`:
+///
+/// | File in a directory | File in a bucket | Bound to |
+/// |---|---|---|
+/// | `app.db/L/sums` | the same | `app.db` |
+/// | `app.db/L/ltx/9/x.ltx` | `app.db/L/0009/x.ltx` | `app.db` |
+/// | `app.db/L/ltx/0/x.ltx` | `app.db/L/0000/x.ltx` | `app.db/L` |
 fn bound_directory(name: &str) -> String {
     let parts: Vec<&str> = name.split('/').collect();
     let directory = match &parts[..] {
@@ -188,6 +194,7 @@ impl<W: Write> Write for Sealer<W> {
 }
 
 /// Reads an encrypted file.
+// RENAME Opener -> Decryptor
 pub struct Opener<R: Read> {
     chunks: R,
     key: LessSafeKey,

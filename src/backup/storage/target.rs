@@ -39,6 +39,7 @@ impl Target {
 
     /// Opens a target in a directory that the user may not read. All reads go through the `proxy` to the node, which
     /// owns the files. They are decrypted in this process.
+    // RENAME through -> open_via_proxy
     pub fn through(settings: &BackupTarget, proxy: Arc<dyn Proxy>) -> Result<Self, BackupError> {
         let directory = Directory::from_url(&settings.url)?;
         Self::with_key(Arc::new(Proxied { directory, proxy }), settings)
@@ -59,8 +60,9 @@ impl Target {
     ///
     /// A line has one full copy of a database and its changes, in one subdirectory for each level. Those are named like
     /// `ltx/9` in a directory and like `0009` in a bucket, and a line may have been copied from one kind to the other.
+    // RENAME for_line -> with_level_names_of
     pub(crate) fn for_line(&self, directory: &str) -> Result<Self, BackupError> {
-        // Every line has this level, so the first part of its path tells the kind.
+        // Every line has this level, so its directory has an entry `ltx` or `0009`.
         const FULL_COPY_LEVEL: u8 = 9;
         let entries = self.storage.list(directory, "")?;
         let is_used = |names: &LevelNames| {
@@ -78,6 +80,7 @@ impl Target {
 
     /// The same target, with requests that are retried for minutes. `on_outage` is told about lasting failures.
     #[must_use]
+    // RENAME patient -> with_long_retries
     pub fn patient(self, on_outage: OutageCallback) -> Self {
         Self { storage: self.storage.patient(on_outage).unwrap_or(self.storage), ..self }
     }
@@ -97,6 +100,7 @@ impl Target {
     }
 
     /// Maps a name to one that reveals nothing without the key. Returns `None` if the target has no key.
+    // RENAME disguise -> keyed_name
     pub(crate) fn disguise(&self, name: &str) -> Option<String> {
         self.key.as_ref().map(|key| key.disguise(name))
     }
@@ -119,12 +123,16 @@ impl Target {
         let failed = |error| BackupError::reading(self.url_of(name), &error);
         let sealed = sealed_range(&range);
         // The header has the salt. It takes a request of its own, unless the range begins in the first chunk.
-        let follows_header = sealed.start == HEADER_BYTES;
-        let end = if follows_header { sealed.end } else { HEADER_BYTES };
-        let mut first = self.read_stored(name, 0..end)?;
         let mut header = Vec::new();
-        first.by_ref().take(HEADER_BYTES).read_to_end(&mut header).map_err(failed)?;
-        let chunks = if follows_header { first } else { self.read_stored(name, sealed)? };
+        let chunks = if sealed.start == HEADER_BYTES {
+            let mut file = self.read_stored(name, 0..sealed.end)?;
+            file.by_ref().take(HEADER_BYTES).read_to_end(&mut header).map_err(failed)?;
+            file
+        } else {
+            let mut file = self.read_stored(name, 0..HEADER_BYTES)?;
+            file.by_ref().take(HEADER_BYTES).read_to_end(&mut header).map_err(failed)?;
+            self.read_stored(name, sealed)?
+        };
         let opener = Opener::new(&header, chunks, name, key, range.start).map_err(failed)?;
         Ok(Box::new(opener.take(range.end - range.start)))
     }
@@ -165,6 +173,7 @@ impl Target {
     }
 
     /// Reads all that is left in `reader`. `name` is for the error.
+    // RENAME to_end -> read_rest
     fn to_end(&self, name: &str, mut reader: Reader) -> Result<Vec<u8>, BackupError> {
         let mut bytes = Vec::new();
         reader

@@ -3,7 +3,8 @@
 //! The *tree*, the database with the cluster's ordinary files, only refers to the blocks. The backup has the tree in
 //! *lines*, each a full copy with the later changes, and in copies for the daily, weekly, monthly and named restore
 //! points (*kept states*). The backup's index, the *catalog*, lists both. Each block is stored only once, and each line
-//! or copy has a [`BlockManifest`] of the blocks that it may need.
+//! or copy has a [`BlockManifest`] of the blocks that it may need. A line still grows, so its manifest stands for the
+//! listed ids and for all blocks that are created later, whose ids are higher.
 //!
 //! # Rules
 //!
@@ -94,8 +95,9 @@ pub fn begin_line(
     damaged: &BTreeSet<BlockId>,
 ) -> Result<Skipped, BackupError> {
     let skipped = send_missing(context, list, damaged)?;
-    // `list.pin` has the ids of all listed blocks.
-    BlockManifest { last_number: list.last_number, ids: list.pin.to_vec() }.put(
+    // The manifest has all of the tree's blocks, also those that no file uses yet, and that were therefore not sent.
+    let ids = list.pin.to_vec();
+    BlockManifest { last_number: list.last_number, ids }.put(
         &context.target,
         &BlockManifest::path(line),
         line.began_ms,
@@ -109,8 +111,8 @@ pub fn begin_line(
 pub fn remove_unneeded(context: &UploadContext, claim: BackupClaim) -> Result<(), BackupError> {
     let target = &context.target;
     let tree = DatabaseName::tree();
-    let mut names = Vec::from_iter(stored_blocks(target)?);
-    if names.is_empty() {
+    let mut removable = Vec::from_iter(stored_blocks(target)?);
+    if removable.is_empty() {
         return Ok(());
     }
     let catalog = Catalog::read(target)?;
@@ -123,12 +125,11 @@ pub fn remove_unneeded(context: &UploadContext, claim: BackupClaim) -> Result<()
     }
     let lines = catalog.databases().get(&tree).into_iter().flat_map(|history| &history.lines);
     let of_lines = lines.filter(|line| line.has_blocks).map(BlockManifest::path);
-    let of_copies =
+    let of_kept_states =
         catalog.copies(&tree).iter().filter_map(|copy| copy.content.as_ref()?.blocks_path());
-    // `names` began as all stored blocks. Each manifest takes out those that have to stay.
-    for path in of_lines.chain(of_copies) {
+    for path in of_lines.chain(of_kept_states) {
         let manifest = BlockManifest::read(target, &path)?;
-        names.retain(|name| Block::id_in(name).is_some_and(|id| !manifest.may_need(id)));
+        removable.retain(|name| Block::id_in(name).is_some_and(|id| !manifest.may_need(id)));
     }
-    remove_blocks(target, &names)
+    remove_blocks(target, &removable)
 }

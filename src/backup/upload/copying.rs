@@ -180,9 +180,7 @@ fn write_copy(
         last_sums = read_sums(target, &content.sums_path(), content.pages, last.position.checksum)?;
     }
     let time_ms = context.cluster.now_ms();
-    // A name of the time and a random number, as the directories of the continuous backup have too. `id` names the
-    // files with the copy's checksums and blocks for good. `file` names the one with its pages, which each merge
-    // replaces.
+    // The files get a unique name of the time and a random number.
     let id = new_line_name(time_ms);
     let is_whole = last_sums.is_none();
     let content = CopyContent {
@@ -195,18 +193,8 @@ fn write_copy(
         lacks_blocks: false,
         is_damaged: false,
     };
-    // The *tree*, the database that stores the ordinary files, refers to *blocks*, the pieces of large files. Its copy
-    // gets a list of those blocks, which keeps them from being removed.
     if let Some(path) = content.blocks_path() {
-        let stored = stored_blocks(target)?;
-        let used = context.cluster.blocks_of(restored.path()).map_err(&reading)?;
-        // A block that no node could provide never reached the target. The cluster reports that loss itself.
-        let used = used.iter().filter(|(_, block)| stored.contains(&block_name(target, block)));
-        let ids: BTreeSet<_> = used.map(|(_, block)| block.id).collect();
-        // A manifest also protects all blocks with ids above `last_number`. A copy never gains blocks, so that is the
-        // maximum.
-        BlockManifest { last_number: i64::MAX, ids: ids.into_iter().collect() }
-            .put(target, &path, time_ms)?;
+        write_block_manifest(context, &restored, &path, time_ms)?;
     }
 
     // Upload the pages that differ, and then the checksums, with which the next copy will compare.
@@ -224,6 +212,25 @@ fn write_copy(
         .send(target)?;
     put_sums(target, &content.sums_path(), &sums, time_ms)?;
     Ok(content)
+}
+
+/// The *tree*, the database that stores the ordinary files, refers to *blocks*, the pieces of large files. This uploads
+/// the list of those for a copy of the tree, which keeps them from being removed.
+fn write_block_manifest(
+    context: &UploadContext,
+    tree: &ScratchCopy,
+    path: &str,
+    time_ms: i64,
+) -> Result<(), BackupError> {
+    let target = &context.target;
+    let stored = stored_blocks(target)?;
+    let used = context.cluster.blocks_of(tree.path()).map_err(io_at("reading", tree.path()))?;
+    // A block that no node could provide never reached the target. The cluster reports that loss itself.
+    let used = used.iter().filter(|(_, block)| stored.contains(&block_name(target, block)));
+    let ids: BTreeSet<_> = used.map(|(_, block)| block.id).collect();
+    // A manifest can also protect all ids above `last_number`. A copy never gains blocks, so the maximum turns that off.
+    BlockManifest { last_number: i64::MAX, ids: ids.into_iter().collect() }
+        .put(target, path, time_ms)
 }
 
 /// The checksum of each page of a restored database.

@@ -92,7 +92,6 @@ impl Removals {
 /// The expired lines whose files may still be in the target.
 fn expired_lines(catalog: &Catalog) -> Vec<ExpiredLines> {
     let expired_of = |(name, history): (&DatabaseName, &History)| {
-        // `given_up_ms` is the catalog's note that the lines from before that time have expired.
         Some(ExpiredLines { database: name.clone(), before_ms: history.given_up_ms? })
     };
     catalog.databases().iter().filter_map(expired_of).collect()

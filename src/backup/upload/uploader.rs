@@ -53,6 +53,7 @@ pub struct UploadProgress {
     /// The result of the last drill, which is a test restore.
     pub drill: Option<DrillResult>,
     /// When a drill of all databases last found nothing wrong.
+    // RENAME proven_ms -> last_good_drill_ms
     pub proven_ms: Option<i64>,
 }
 

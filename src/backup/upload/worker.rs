@@ -4,8 +4,8 @@
 //!
 //! 1. [`Worker::open_session`] *claims* the target's index, the *catalog*: it writes a token of this leader into it,
 //!    which makes this leader the only writer.
-//! 2. Every `backup.interval`, [`Worker::begin_round`] begins a *round*. The session records a
-//!    restore point, and queues a *job* for each database of which the target lacks something.
+//! 2. Every `backup.interval`, [`Worker::begin_round`] begins a *round*. The session records a restore point,
+//!    and queues a *job* for each database of which the target lacks something.
 //! 3. [`Worker::advance_round`] runs each job on a thread of its own, which reports back with [`Event::Finished`]. A long
 //!    job can outlast several rounds.
 //! 4. [`Worker::record_progress`] writes the catalog and the restore points, so that a restore finds what the jobs have

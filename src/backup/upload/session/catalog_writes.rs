@@ -144,7 +144,6 @@ impl UploadSession {
         if let Some(cursor) = findings.cursor {
             self.catalog.summary.drill_cursor = cursor;
         }
-        // `proven_ms` is when a drill of all databases last succeeded.
         if findings.failure.is_none() && findings.is_of_all {
             self.catalog.summary.proven_ms = Some(ended_ms);
         }

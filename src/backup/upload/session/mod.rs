@@ -174,8 +174,7 @@ impl UploadSession {
     /// pause the cluster's commits, and return the guard of that pause, which the caller passes to [`Self::next_job`].
     pub fn take_moment(&mut self, settings: &BackupSettings) -> Option<Pause> {
         let extends_lines = self.queue.iter().any(|name| self.writers.contains_key(name));
-        // `lacks_records` means that the Raft log has changes of files that are not in the tree yet. A pause also waits
-        // until they are.
+        // A pause also waits until the tree has all changes of files that are in the Raft log.
         let needs_pause = extends_lines || self.wanted.lacks_records;
         let pause = needs_pause.then(|| self.context.cluster.pause());
         let now_ms = self.context.cluster.now_ms();
