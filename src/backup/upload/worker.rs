@@ -243,7 +243,8 @@ impl Worker {
             }
             Event::Settings(settings) => self.settings = settings,
             Event::BackUpNow { takes_over } => {
-                self.claim_state.may_take_over = takes_over;
+                // Another request that arrives before the next round does not withdraw the permission.
+                self.claim_state.may_take_over |= takes_over;
                 self.awaited_index = self.cluster.index();
                 // Uploads that have failed are retried at once, without their back-off.
                 if let Some(session) = &mut self.session {
