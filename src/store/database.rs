@@ -25,7 +25,7 @@ use super::apply::in_place::InPlaceApplier;
 use super::apply::install_snapshot::SnapshotInstaller;
 use super::apply::rollback_overlay::RollbackOverlay;
 use super::changed_pages::PageWatches;
-use super::checkpoint::durability::Checkpoints;
+use super::checkpoint::Checkpoints;
 use super::checksum_file::{self, ChecksumFile};
 use super::checksums::{ChecksumTable, PageChanges};
 use super::commit_time::CommitTime;

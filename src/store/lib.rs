@@ -31,7 +31,7 @@
 //! A transaction passes through these methods, where "propose" is the caller's step of sending it to the Raft log:
 //!
 //! - A local commit in WAL mode: [`Database::changes`] collects its pages, [`History::preview`] computes its position,
-//!   [`Database::reserve`] reserves disk space, propose, [`History::adopt`] records it as committed, and
+//!   [`Database::reserve`] reserves disk space, propose, [`History::record_local_commit`] records it as committed, and
 //!   [`History::publish_if_needed`] makes it visible to readers if its writer has not.
 //! - A local commit in rollback-journal mode: [`RollbackOverlay::write`] holds its pages back, then preview, reserve
 //!   and propose as above, and [`RollbackOverlay::commit`] writes the pages into the file.
@@ -42,7 +42,7 @@
 //!
 //! - All nodes have the same bytes. A transaction is applied only to the position it builds on, and only if it leads to
 //!   the same checksum as on the node that made it ([`StoreError::Diverged`]).
-//! - A commit is invisible until the cluster has it. [`History::adopt`] makes nothing visible. The writer does that, or
+//! - A commit is invisible until the cluster has it. [`History::record_local_commit`] makes nothing visible. The writer does that, or
 //!   [`History::publish_if_needed`]. The writes of a rollback-journal transaction stay beside the file until
 //!   [`RollbackOverlay::commit`].
 //! - Readers keep their snapshot while transactions are appended.
@@ -92,7 +92,7 @@ pub use apply::install_snapshot::SnapshotInstaller;
 pub use apply::rollback_overlay::RollbackOverlay;
 pub use changed_pages::{PageSet, PageWatch};
 pub use checkpoint::CheckpointMode;
-pub use checkpoint::durability::Checkpoints;
+pub use checkpoint::Checkpoints;
 pub use checksums::{ChangeError, Preview};
 pub use commit_time::CommitTime;
 pub use database::Database;

@@ -38,11 +38,11 @@ impl Location {
     }
 
     /// The path of the *pinned file* for this log index, which holds durable pages that the database file lacks.
-    pub fn pinned_path(&self, index: u64) -> PathBuf {
+    pub fn pinned_ltx_path(&self, index: u64) -> PathBuf {
         self.directory().join(format!("pinned-{index}.ltx"))
     }
 
-    /// Like [`Self::pinned_path`], for a snapshot that came as a file of pages.
+    /// Like [`Self::pinned_ltx_path`], for a snapshot that came as a file of pages.
     pub fn pinned_pages_path(&self, index: u64) -> PathBuf {
         self.directory().join(format!("pinned-{index}.pages"))
     }
@@ -88,7 +88,7 @@ mod tests {
         assert!(
             matches!(error, StoreError::Io { path, .. } if path == Path::new("/aside/app/wal"))
         );
-        assert_eq!(location.pinned_path(7), Path::new("/aside/app/pinned-7.ltx"));
+        assert_eq!(location.pinned_ltx_path(7), Path::new("/aside/app/pinned-7.ltx"));
         assert_eq!(location.busy("it is locked").to_string(), "app.db: it is locked; try again");
     }
 }

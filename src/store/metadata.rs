@@ -17,6 +17,9 @@ use litefs_py_base::binary;
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
 
+/// The name of the metadata file in the directory of a database. Messages call it the "record" too.
+pub const METADATA_FILE: &str = "record";
+
 /// The first bytes of a metadata file. The version follows.
 const MAGIC: [u8; 8] = *b"lfpy-rec";
 const VERSION: u32 = 1;

@@ -15,7 +15,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use super::directory::{OVERDUE, copy_aside};
+use super::directory::{OVERDUE_MARKER, copy_aside};
 use super::error::{StoreError, io_at};
 use super::file_handles::FileHandles;
 use super::files::wal_writer::{WalWriter, WrittenFrames};
@@ -80,7 +80,7 @@ impl<'a> PendingFrames<'a> {
     }
 
     fn overdue_path(&self) -> PathBuf {
-        self.handles.location().directory().join(OVERDUE)
+        self.handles.location().directory().join(OVERDUE_MARKER)
     }
 
     /// Returns the tail if the wal-index has a frame of it, so that readers can have seen it.
@@ -109,11 +109,11 @@ impl<'a> PendingFrames<'a> {
             // If the tail is a group, its record keeps only the frames that readers can have seen.
             self.history.shorten_withdrawn_group(live.max_frame);
             let tip = self.append_committed(&live, base_frame)?;
-            self.history.adopt_undone(Some(tip));
+            self.history.record_tail_undone(Some(tip));
         } else {
             // No reader has seen the frames, and the next writer overwrites them.
             self.history.shorten_withdrawn_group(0);
-            self.history.adopt_undone(None);
+            self.history.record_tail_undone(None);
         }
         Ok(())
     }

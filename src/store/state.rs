@@ -95,7 +95,7 @@ impl HistoryState {
     }
 
     /// Applies a transaction to the checksums. `directory` returns the directory of the checksum file.
-    pub fn adopt_sums(&mut self, directory: &dyn Fn() -> PathBuf, preview: &Preview) {
+    pub fn update_checksums(&mut self, directory: &dyn Fn() -> PathBuf, preview: &Preview) {
         let has_new_page_size = self.table.page_size() != preview.page_size;
         self.table.adopt(preview);
         self.watches.note(preview.sums());

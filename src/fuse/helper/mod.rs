@@ -18,6 +18,7 @@
 
 mod calls;
 mod process;
+mod refusal;
 
 pub(super) use calls::{Call, Helper};
 pub use process::run as run_helper;

@@ -1,19 +1,19 @@
 //! The main loop of `litefs-py mount-helper`, a child process that keeps a killed daemon from hanging on its own FUSE
 //! mount.
 //!
-//! SIGKILL does not end a thread that waits for a FUSE request, and that thread keeps the connection open. So while the
-//! daemon lives, the helper makes those of its system calls that may wait for the mount, each on a thread. When the
-//! daemon dies, there are two cases:
+//! SIGKILL does not end a thread that waits for a FUSE request, and that thread keeps the connection open. So the daemon
+//! hands this helper each system call that may wait for the mount, such as stat, syncfs, or a notification that
+//! invalidates the kernel's cache. The helper runs in two phases:
 //!
-//! - Normally the next daemon resumes the mount, and answers the requests that these calls wait for. If none has come
-//!   by a deadline, the helper fails the requests itself, so that it can exit and the mount can end.
-//! - A daemon that maps files of its own mount can wait for it in a page fault, which no helper can take over. It asks
-//!   to be *watched*, and the helper fails all requests as soon as that daemon is dying.
-//!
-//! [`refuse_until`] fails requests with ENOTCONN, as the kernel does after an abort of the connection.
+//! 1. While the daemon lives, [`serve_commands`] makes each of these calls on a thread.
+//! 2. When the daemon dies, one of two things follows:
+//!    - Normally the next daemon resumes the mount, and answers the requests that the calls wait for. [`await_calls`]
+//!      waits for that, and fails the requests itself if no daemon comes in time.
+//!    - A daemon that maps files of its own mount may be stuck in a page fault, which cannot be delegated like a system
+//!      call. Such a daemon asks to be *watched*, and the helper fails all requests as soon as it is dying.
 
 use std::fs::File;
-use std::io::{IoSlice, Write};
+use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -25,17 +25,34 @@ use rustix::mount::{UnmountFlags, unmount};
 
 use super::calls;
 use super::calls::{Call, HelperCommand, IO_URING_VARIABLE, MOUNT_VARIABLE, TIMEOUT_VARIABLE};
-use crate::body::header;
+use super::refusal::refuse_until;
 use crate::device::{Device, wait_for_input};
-use crate::request::{RESENT, unique_of};
 
 /// How often a watched daemon is checked. One that is stuck in its exit closes no descriptor and sends no signal.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the helper checks whether its calls have ended, once the daemon is gone.
 const END_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A call in progress, as a weak reference to its descriptors of `/dev/fuse`. It expires when the call has ended.
-type RunningCall = Weak<Vec<Device>>;
+/// A call that was started on a thread. That thread owns the call's descriptors of `/dev/fuse`, and drops them at its end.
+struct RunningCall(Weak<Vec<Device>>);
+
+impl RunningCall {
+    fn has_ended(&self) -> bool {
+        self.0.strong_count() == 0
+    }
+
+    /// The call's descriptors of `/dev/fuse`, if it is still running and has any. Only notifications need them.
+    fn devices(&self) -> Option<Arc<Vec<Device>>> {
+        self.0.upgrade().filter(|devices| !devices.is_empty())
+    }
+}
+
+/// A daemon that has asked to be watched.
+struct WatchedDaemon {
+    /// Its `/proc/<pid>/stat`.
+    stat: File,
+    devices: Vec<Device>,
+}
 
 /// Serves the daemon's commands from standard input, and returns when the daemon is gone and all calls have ended.
 ///
@@ -49,11 +66,20 @@ pub fn run() -> io::Result<()> {
     // With a name of its own, it survives `killall litefs-py`.
     let _ = rustix::thread::set_name(c"mount-helper");
 
-    // Serve commands for as long as the daemon lives. `watched` is set once the daemon has asked to be watched, and has
-    // its `/proc/<pid>/stat` and its descriptors of `/dev/fuse`.
-    let mut running: Vec<RunningCall> = Vec::new();
-    let mut watched: Option<(File, Vec<Device>)> = None;
-    while !watched.as_ref().is_some_and(|(stat, _)| is_dying(stat)) {
+    let mut running = Vec::new();
+    let watched = serve_commands(&mut running)?;
+    let mount = Path::new(&mount);
+    match watched {
+        Some(daemon) => refuse_until(&daemon.devices, mount, || may_exit(&running)),
+        None => await_calls(&running, mount, Duration::from_secs(seconds)),
+    }
+}
+
+/// Starts the daemon's calls and adds them to `running`, until the daemon is dead or dying. Returns the daemon if it
+/// has asked to be watched.
+fn serve_commands(running: &mut Vec<RunningCall>) -> io::Result<Option<WatchedDaemon>> {
+    let mut watched: Option<WatchedDaemon> = None;
+    while !watched.as_ref().is_some_and(|daemon| is_dying(&daemon.stat)) {
         let timeout = if watched.is_some() { Some(WATCH_INTERVAL) } else { None };
         let events = wait_for_input(io::stdin(), timeout);
         if events.is_empty() {
@@ -61,28 +87,28 @@ pub fn run() -> io::Result<()> {
         }
         match calls::receive(io::stdin())? {
             Some(HelperCommand::Call { call, answer, devices }) => {
-                running.retain(|call| call.strong_count() > 0);
+                running.retain(|call| !call.has_ended());
                 running.push(start_call(call, answer, devices));
             }
-            Some(HelperCommand::Watch { stat, devices }) => watched = Some((stat, devices)),
+            Some(HelperCommand::Watch { stat, devices }) => {
+                watched = Some(WatchedDaemon { stat, devices })
+            }
             None if is_daemon_gone() => break,
             // The packet was incomplete.
             None => {}
         }
     }
+    Ok(watched)
+}
 
-    // The daemon is dead or dying. A watched one may be unable to exit until its requests have failed.
-    let is_over = || is_daemon_gone() && running.iter().all(|call| call.strong_count() == 0);
-    if let Some((_, devices)) = watched {
-        return refuse_until(&devices, Path::new(&mount), is_over);
-    }
-    // Otherwise the next daemon has until the deadline to answer the requests that the running calls wait for.
-    let deadline = Instant::now() + Duration::from_secs(seconds);
-    while !is_over() {
-        // Only a call that sends notifications has descriptors of `/dev/fuse`. If no daemon has come, these are all
-        // that keeps the connection open, so the call would wait for ever.
-        let open_devices =
-            running.iter().filter_map(Weak::upgrade).find(|devices| !devices.is_empty());
+/// Waits until the running calls have ended. The next daemon has `resume_timeout` to answer their requests.
+///
+/// If none comes, the kernel aborts the connection when its last descriptor is closed, which ends the calls. But a call
+/// that has descriptors keeps the connection open itself and would wait for ever, so its requests are failed here.
+fn await_calls(running: &[RunningCall], mount: &Path, resume_timeout: Duration) -> io::Result<()> {
+    let deadline = Instant::now() + resume_timeout;
+    while !may_exit(running) {
+        let open_devices = running.iter().find_map(RunningCall::devices);
         if let Some(devices) = open_devices
             && Instant::now() >= deadline
         {
@@ -91,21 +117,26 @@ pub fn run() -> io::Result<()> {
             if std::env::var_os(IO_URING_VARIABLE).is_some()
                 && !devices.iter().any(Device::has_ended)
             {
-                unmount(Path::new(&mount), UnmountFlags::FORCE | UnmountFlags::DETACH)?;
+                unmount(mount, UnmountFlags::FORCE | UnmountFlags::DETACH)?;
             }
             // When the call's thread has ended, this function has the last reference to its descriptors.
             let has_call_ended = || Arc::strong_count(&devices) == 1;
-            refuse_until(&devices, Path::new(&mount), has_call_ended)?;
+            refuse_until(&devices, mount, has_call_ended)?;
         }
         thread::sleep(END_INTERVAL);
     }
     Ok(())
 }
 
+/// Whether the daemon is gone and all of its calls have ended.
+fn may_exit(running: &[RunningCall]) -> bool {
+    is_daemon_gone() && running.iter().all(RunningCall::has_ended)
+}
+
 /// Starts a call on a thread of its own, because one call may wait for a request whose answer needs another.
 fn start_call(call: Call, mut answer: File, devices: Vec<Device>) -> RunningCall {
     let devices = Arc::new(devices);
-    let running = Arc::downgrade(&devices);
+    let running = RunningCall(Arc::downgrade(&devices));
     // If no thread can be started, the pipe `answer` is closed, and the daemon then makes the call itself.
     let _ = thread::Builder::new().spawn(move || {
         let error = call.make(&devices).err();
@@ -134,84 +165,4 @@ fn is_dying(stat: &File) -> bool {
     let flags = text.rsplit_once(") ").and_then(|(_, fields)| fields.split(' ').nth(6));
     let flags = flags.and_then(|flags| flags.parse::<u32>().ok());
     flags.is_some_and(|flags| flags & (PF_EXITING | PF_SIGNALED) != 0)
-}
-
-/// The size of the buffer for reading requests, which is more than the largest one.
-const BUFFER_BYTES: usize = 2 << 20;
-/// How long [`refuse_until`] waits for a new request, before it checks again whether it is done.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The pause between two rounds of answers to guessed numbers.
-const ROUND_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The kernel numbers its requests in these steps (`FUSE_REQ_ID_STEP`).
-const UNIQUE_STEP: u64 = 2;
-
-/// How many earlier request numbers the first round answers. Each round goes twice as far back, up to the maximum.
-const DEPTH_MIN: u64 = 64;
-const DEPTH_MAX: u64 = 1 << 20;
-
-/// Fails all requests until `is_over`, or until the mount has ended.
-///
-/// New requests are read and refused. The difficulty is those that the dead daemon had read, because they cannot be
-/// read again before Linux 6.9. So their numbers (`unique`) are guessed. They lie a little below the number of the
-/// first new request, and the kernel harmlessly rejects an answer to a number that it does not wait for
-/// (`fuse_dev_do_write`). All numbers around that first one are therefore answered, in rounds that go further and
-/// further back.
-pub(super) fn refuse_until(
-    devices: &[Device],
-    mount: &Path,
-    is_over: impl Fn() -> bool,
-) -> io::Result<()> {
-    let Some(first) = devices.first().filter(|first| !is_over() && !first.has_ended()) else {
-        return Ok(());
-    };
-    let own_device = first.clone_connection()?;
-    own_device.set_nonblocking()?;
-    // Cause a new request, in case no program makes one, because the guesses start from its number.
-    let mount = mount.to_owned();
-    let statfs_thread = thread::Builder::new().spawn(move || rustix::fs::statfs(mount).is_ok())?;
-    let mut buffer = vec![0; BUFFER_BYTES];
-    let mut first_unique = None;
-    let mut depth = DEPTH_MIN;
-    let mut next_round = Instant::now();
-    while !(own_device.has_ended() || (is_over() && statfs_thread.is_finished())) {
-        // Refuse the next new request.
-        wait_for_input(&own_device, Some(POLL_INTERVAL));
-        if let Some(unique) =
-            own_device.read(&mut buffer).ok().and_then(|len| unique_of(buffer.get(..len)?))
-        {
-            refuse(&own_device, unique);
-            // Keep only the first number, because programs that retry would move later ones far from the daemon's. An
-            // interrupt (which has an odd number) and a resent request (which has the bit `RESENT`) do not count.
-            if first_unique.is_none() && unique.is_multiple_of(UNIQUE_STEP) && unique < RESENT {
-                first_unique = Some(unique);
-            }
-        }
-
-        // Answer one round of guessed numbers, if that is due.
-        let Some(first_new) = first_unique else { continue };
-        if Instant::now() < next_round {
-            continue;
-        }
-        // Begin somewhat above the first new number, because a worker may have read a few more requests before it died.
-        let highest = first_new + DEPTH_MIN * UNIQUE_STEP;
-        let numbers =
-            (0..DEPTH_MIN + depth).map_while(|steps| highest.checked_sub(steps * UNIQUE_STEP));
-        // An answer to 0 would be a notification.
-        for unique in numbers.filter(|unique| *unique > 0) {
-            // The kernel accepts an answer only on the descriptor from which the request was read.
-            for device in devices {
-                refuse(device, unique);
-                refuse(device, unique | RESENT);
-            }
-        }
-        depth = (depth * 2).min(DEPTH_MAX);
-        next_round = Instant::now() + ROUND_INTERVAL;
-    }
-    Ok(())
-}
-
-/// Answers the request with this number with ENOTCONN, if the kernel waits for it on this descriptor.
-fn refuse(device: &Device, unique: u64) {
-    let _ = device.write(&[IoSlice::new(&header(unique, -libc::ENOTCONN, 0).0)]);
 }

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! | kernel's header | our own fields | ... | payload (up to max_write) | spare room |
-//! 0                 512                    HEAD_BYTES
+//! 0                 512                    PAYLOAD_AT
 //! ```
 //!
 //! A mount outlives its daemon, and the kernel remembers a slot by its address in whichever process answers. So the
@@ -39,7 +39,7 @@ use crate::request::RESENT;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
     First,
-    Resent,
+    Inherited,
 }
 
 /// The address of the mapping, at 128 GiB. The smallest address space of aarch64 has 512 GiB, and neither the loader
@@ -50,16 +50,16 @@ const ADDRESS: usize = 1 << 37;
 const SLOTS_MAX: usize = 16_384;
 
 /// The part of a slot before its payload. It is one page.
-const HEAD_BYTES: usize = 4096;
+const PAYLOAD_AT: usize = 4096;
 /// The size of the kernel's `struct fuse_uring_req_header`, with which a slot begins.
-const KERNEL_HEAD_BYTES: usize = 288;
+const KERNEL_HEADER_BYTES: usize = 288;
 
 /// The payload is followed by room for an answer that would otherwise overwrite the request.
 const SPARE_BYTES: usize = 60 << 10;
 
 /// How much of a slot is faulted in when it is allocated. While the daemon is being killed, the kernel cannot fault in
 /// pages, and can still write a request only into those that are present.
-const MAPPED_BYTES: usize = HEAD_BYTES + (8 << 10);
+const PREFAULTED_BYTES: usize = PAYLOAD_AT + (8 << 10);
 
 // Offsets in the kernel's header.
 /// The field `unique` of the `struct fuse_in_header` at the offset 0. That struct begins with the request's length.
@@ -110,7 +110,7 @@ pub(super) struct Slot<'a> {
 }
 
 const fn slot_bytes(payload_bytes: u32) -> usize {
-    HEAD_BYTES + payload_bytes as usize + SPARE_BYTES
+    PAYLOAD_AT + payload_bytes as usize + SPARE_BYTES
 }
 
 impl Buffers {
@@ -189,13 +189,13 @@ impl<'a> Slot<'a> {
     fn new(buffers: &'a Buffers, number: usize, queue: usize) -> Self {
         let mut slot = Self { number, buffers };
         // Write one byte of each page, without changing it.
-        for byte in slot.bytes()[..MAPPED_BYTES].iter_mut().step_by(HEAD_BYTES) {
+        for byte in slot.bytes()[..PREFAULTED_BYTES].iter_mut().step_by(PAYLOAD_AT) {
             // SAFETY: the pointer comes from a reference.
             unsafe { std::ptr::write_volatile(byte, *byte) };
         }
-        let payload_bytes = buffers.slot_bytes - HEAD_BYTES - SPARE_BYTES;
+        let payload_bytes = buffers.slot_bytes - PAYLOAD_AT - SPARE_BYTES;
         let vectors =
-            [slot.address(), KERNEL_HEAD_BYTES, slot.address() + HEAD_BYTES, payload_bytes];
+            [slot.address(), KERNEL_HEADER_BYTES, slot.address() + PAYLOAD_AT, payload_bytes];
         slot.put(VECTORS_AT, vectors.map(usize::to_ne_bytes).as_flattened());
         slot.put(QUEUE_AT, &(queue as u32 + 1).to_ne_bytes());
         slot
@@ -249,16 +249,16 @@ impl<'a> Slot<'a> {
         let payload_len = self.len_at(PAYLOAD_LEN_AT);
         let argument_len =
             total_len.saturating_sub(IN_HEADER_BYTES + payload_len).min(ARGUMENT_BYTES_MAX);
-        let start = HEAD_BYTES - argument_len - IN_HEADER_BYTES;
+        let start = PAYLOAD_AT - argument_len - IN_HEADER_BYTES;
         self.bytes().copy_within(..IN_HEADER_BYTES, start);
         self.bytes()
-            .copy_within(ARGUMENT_AT..ARGUMENT_AT + argument_len, HEAD_BYTES - argument_len);
+            .copy_within(ARGUMENT_AT..ARGUMENT_AT + argument_len, PAYLOAD_AT - argument_len);
         // Mark the copy as the kernel marks a request that it resends over `/dev/fuse`.
-        if delivery == Delivery::Resent {
+        if delivery == Delivery::Inherited {
             let unique = self.request_id() | RESENT;
             self.put(start + UNIQUE_AT, &unique.to_ne_bytes());
         }
-        self.bytes().get(start..HEAD_BYTES + payload_len).unwrap_or_default()
+        self.bytes().get(start..PAYLOAD_AT + payload_len).unwrap_or_default()
     }
 
     /// Stores an answer without touching the request. An answer that does not fit becomes EIO.
@@ -270,10 +270,10 @@ impl<'a> Slot<'a> {
             0 => 0,
             payload_len => payload_len.max(body.len()),
         };
-        if HEAD_BYTES + offset + body.len() > self.buffers.slot_bytes {
+        if PAYLOAD_AT + offset + body.len() > self.buffers.slot_bytes {
             return self.store_answer(-libc::EIO, &[]);
         }
-        self.put(HEAD_BYTES + offset, body);
+        self.put(PAYLOAD_AT + offset, body);
         self.put(ERROR_AT, &error.to_ne_bytes());
         self.put(BODY_OFFSET_AT, &(offset as u32).to_ne_bytes());
         self.put(BODY_LEN_AT, &(body.len() as u32).to_ne_bytes());
@@ -287,10 +287,10 @@ impl<'a> Slot<'a> {
 
     /// Copies the stored answer to where the kernel reads it, which destroys the request. It can be repeated.
     pub fn publish_answer(&mut self) {
-        let start = HEAD_BYTES + self.len_at(BODY_OFFSET_AT);
+        let start = PAYLOAD_AT + self.len_at(BODY_OFFSET_AT);
         let len = self.len_at(BODY_LEN_AT);
-        if start != HEAD_BYTES {
-            self.bytes().copy_within(start..start + len, HEAD_BYTES);
+        if start != PAYLOAD_AT {
+            self.bytes().copy_within(start..start + len, PAYLOAD_AT);
         }
         let error = i32::from_ne_bytes(self.field(ERROR_AT));
         let header = header(self.request_id(), error, len);
@@ -309,7 +309,7 @@ mod tests {
         let len = (IN_HEADER_BYTES + 8 + name.len()) as u32;
         slot.put(0, &[&len.to_ne_bytes()[..], &9_u32.to_ne_bytes(), &id.to_ne_bytes()].concat());
         slot.put(ARGUMENT_AT, &0o750_u32.to_ne_bytes());
-        slot.put(HEAD_BYTES, name);
+        slot.put(PAYLOAD_AT, name);
         slot.put(PAYLOAD_LEN_AT, &(name.len() as u32).to_ne_bytes());
         slot.put(COMMIT_ID_AT, &id.to_ne_bytes());
     }
@@ -329,13 +329,13 @@ mod tests {
         let next = Buffers::map(memory, 1 << 20).unwrap();
         let [mut waiting, mut answered] = next.take_inherited(1).try_into().ok().unwrap();
         assert!(!waiting.has_answer());
-        let request = parse(waiting.message(Delivery::Resent)).unwrap();
+        let request = parse(waiting.message(Delivery::Inherited)).unwrap();
         assert_eq!((request.number(), request.is_resent()), (10, true));
         let Operation::Make { name, mode, .. } = request.operation else { panic!() };
         assert_eq!((name.to_str(), mode), (Some("photos"), libc::S_IFDIR | 0o750));
         assert!(answered.has_answer());
         answered.publish_answer();
-        assert_eq!(answered.field(HEAD_BYTES), *b"the entry of a");
+        assert_eq!(answered.field(PAYLOAD_AT), *b"the entry of a");
         assert_eq!(answered.field::<16>(0)[..], header(12, 0, 14).0);
         assert!(next.take_inherited(1).is_empty());
         assert_eq!(next.take_new(0).unwrap().number, 3);

@@ -15,10 +15,11 @@
 //! - **A thread's slots are withdrawn while it exits** ([`Uring`]). Without it, the kernel would give a request to a slot
 //!   whose thread is dead, and that request would be neither delivered nor failed.
 //! - **New slots drain the backlog.** After it has registered slots, a thread causes requests on its core until the
-//!   kernel has no other one waiting ([`queue`]). A daemon that cannot run on every core that is online neither creates
+//!   kernel has no other one waiting ([`backlog`]). A daemon that cannot run on every core that is online neither creates
 //!   nor resumes such a mount. Without it, when a hundred programs wait for a lock, their requests would take all
 //!   slots, and the unlock would stay behind them in the kernel.
 
+mod backlog;
 mod buffers;
 mod queue;
 mod rings;

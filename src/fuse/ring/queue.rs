@@ -5,11 +5,8 @@
 //! kernel has put the next request into it. Handlers may answer from any thread, by putting the answer into this
 //! queue's *mailbox*.
 //!
-//! A request that finds no available slot joins the kernel's *backlog* for the queue. The kernel takes one from there
-//! only when a slot is committed, and not when one is registered (`fuse_uring_do_register`). If all old slots wait for
-//! a lock, its unlock could stay in the backlog for ever. So after registering slots, the thread *prods* the queue: it
-//! causes a harmless request on its core, only to commit a slot. It repeats that until a committed slot stays
-//! available, which shows that the backlog is empty.
+//! Requests that found no available slot wait in the kernel's *backlog*, which only a COMMIT drains. When
+//! [`BacklogProbe`] says so, the thread therefore *prods* the queue: it causes a harmless request, only to commit a slot.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use io_uring::opcode;
 use io_uring::types::Fd;
 
+use super::backlog::BacklogProbe;
 use super::buffers::{Delivery, Slot};
 use super::rings::{Mailbox, Rings};
 use super::uring::Uring;
@@ -31,30 +29,26 @@ const COMMIT: u32 = 2;
 /// A queue begins with this many slots, and doubles them whenever none is available.
 const SLOTS_MIN: usize = 4;
 
-/// The `user_data` tags of the two polls. The command for a slot has the slot's number as its tag.
-///
-/// `WOKEN` is the poll of the mailbox's eventfd. `ANCHOR` is a poll that never completes. It only makes the kernel
-/// cancel all commands at once when this thread exits, so that no request goes to a slot that nobody serves.
+// The `user_data` tags of the two polls. The command for a slot has the slot's number as its tag.
+/// The poll of the mailbox's eventfd.
 const WOKEN: u64 = u64::MAX;
+/// The poll of `Uring::anchor`, an idle second ring. It never completes. While a poll of a ring is pending, the kernel
+/// cancels all commands of an exiting thread at once, so that no request goes to a slot that nobody serves.
 const ANCHOR: u64 = u64::MAX - 1;
 
 /// The state of the thread that serves one core's queue.
 pub(crate) struct Queue<'a> {
+    /// What the queues of all cores share: the memory of the slots, and the mailboxes.
     rings: &'a Rings,
     core: usize,
     device: BorrowedFd<'a>,
+    /// This thread's own `io_uring`.
     uring: &'a mut Uring,
     /// The slots of this queue, by their numbers.
     slots: HashMap<usize, Slot<'a>>,
     /// How many slots are available, including those whose commands are not submitted yet.
     available: usize,
-    /// Whether slots were registered, and the backlog has not been seen empty since.
-    may_have_backlog: bool,
-    /// Whether a prod is under way. Each registration replaces this flag with a new, cleared one, so that a new prod is
-    /// made. An earlier prod may have found no slot, and then waits in the backlog itself.
-    is_prodding: Arc<AtomicBool>,
-    /// The slots that were committed in this round of the loop.
-    committed: Vec<usize>,
+    backlog: BacklogProbe,
 }
 
 impl<'a> Queue<'a> {
@@ -71,14 +65,13 @@ impl<'a> Queue<'a> {
             uring,
             slots: HashMap::new(),
             available: 0,
-            may_have_backlog: false,
-            is_prodding: Arc::default(),
-            committed: Vec::new(),
+            backlog: BacklogProbe::default(),
         }
     }
 
     /// Serves until the mount ends or the rings are stopped. `handle` gets each request with the number of its slot.
-    /// `prod` has to cause a request on this core without waiting for it, unless the flag that it gets is set already.
+    /// `prod` causes a request on this core in the background. It keeps the flag that it gets set meanwhile, and does
+    /// nothing if that is set already.
     pub fn run(
         &mut self,
         handle: impl Fn(usize, &[u8]),
@@ -93,40 +86,33 @@ impl<'a> Queue<'a> {
             // Set this before emptying the mailbox, so that whoever adds a later answer wakes this thread.
             mailbox.is_asleep.store(true, Ordering::SeqCst);
             self.commit_answers()?;
-            // `enter(n)` submits the pushed commands, and waits for n completions.
             if self.rings.is_stopped() {
-                return self.uring.enter(0);
+                return self.uring.submit();
             }
             if self.available == 0 {
                 self.grow()?;
             }
 
-            // Only a commit drains the backlog. If there was none in this round, cause a request that leads to one.
-            if self.may_have_backlog && self.committed.is_empty() {
-                // The new slots have to be registered before that request comes.
-                self.uring.enter(0)?;
-                prod(&self.is_prodding);
+            if self.backlog.needs_prod() {
+                // The new slots have to be registered before the prod's request comes.
+                self.uring.submit()?;
+                prod(&self.backlog.is_prodding);
             }
-
-            // Submit, and wait for a completion. But if there is a backlog, the kernel refills a committed slot at
-            // once. To see whether it does, do not wait after a commit.
-            let is_testing_backlog = self.may_have_backlog && !self.committed.is_empty();
-            let min_completions = u32::from(!is_testing_backlog);
-            self.uring.enter(min_completions)?;
+            if self.backlog.is_testing() {
+                self.uring.submit()?;
+            } else {
+                self.uring.submit_and_wait()?;
+            }
             mailbox.is_asleep.store(false, Ordering::SeqCst);
             completions.extend(
                 self.uring.ring.completion().map(|entry| (entry.user_data(), entry.result())),
             );
 
-            // A committed slot without a completion proves that the backlog is empty.
-            let stayed_available =
-                |slot: &usize| completions.iter().all(|(tag, _)| *tag != *slot as u64);
             // After an overflow of the completion queue, some completions are not in the list yet.
             let has_all_completions = !self.uring.ring.submission().cq_overflow();
-            if has_all_completions && self.committed.iter().any(stayed_available) {
-                self.may_have_backlog = false;
-            }
-            self.committed.clear();
+            self.backlog.end_round(|slot| {
+                has_all_completions && completions.iter().all(|(tag, _)| *tag != slot as u64)
+            });
 
             // Hand the new requests to the handler.
             for (tag, result) in completions.drain(..) {
@@ -151,12 +137,10 @@ impl<'a> Queue<'a> {
             } else if has_answer {
                 self.commit(number)?;
             } else {
-                self.dispatch(number, Delivery::Resent, handle);
+                self.dispatch(number, Delivery::Inherited, handle);
             }
         }
-        self.may_have_backlog = true;
-        // These commits are not used to test the backlog, so the first round prods.
-        self.committed.clear();
+        self.backlog.assume_backlog();
         Ok(())
     }
 
@@ -217,11 +201,10 @@ impl<'a> Queue<'a> {
         Ok(())
     }
 
-    /// Pushes REGISTER for a slot. Requests may have joined the backlog while no slot was available.
+    /// Pushes REGISTER for a slot.
     fn register(&mut self, number: usize) -> io::Result<()> {
-        self.may_have_backlog = true;
-        self.is_prodding = Arc::default();
-        self.submit(REGISTER, number, 0)
+        self.backlog.note_register();
+        self.push_command(REGISTER, number, 0)
     }
 
     /// Pushes COMMIT for a slot whose answer is stored.
@@ -229,12 +212,12 @@ impl<'a> Queue<'a> {
         let Some(slot) = self.slots.get_mut(&number) else { return Ok(()) };
         slot.publish_answer();
         let id = slot.request_id();
-        self.committed.push(number);
-        self.submit(COMMIT, number, id)
+        self.backlog.note_commit(number);
+        self.push_command(COMMIT, number, id)
     }
 
     /// Pushes REGISTER or COMMIT for a slot. `id` is the number of the request that a COMMIT answers.
-    fn submit(&mut self, command: u32, number: usize, id: u64) -> io::Result<()> {
+    fn push_command(&mut self, command: u32, number: usize, id: u64) -> io::Result<()> {
         let Some(slot) = self.slots.get(&number) else { return Ok(()) };
         // `struct fuse_uring_cmd_req` has 8 bytes of flags, then `commit_id`, and then the number of the queue.
         let mut request = [0; 80];

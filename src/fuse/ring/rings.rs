@@ -75,7 +75,7 @@ impl Rings {
     /// Sets up the queues for a new mount. Fails if this process could not serve them. That has to be known before INIT
     /// is answered, because the kernel then holds all requests back until each queue has a slot.
     pub fn create(payload_bytes: u32) -> io::Result<Self> {
-        require_all_cores_allowed()?;
+        check_affinity_has_all_cores()?;
         Self::with_buffers(Buffers::create(payload_bytes)?)
     }
 
@@ -87,7 +87,7 @@ impl Rings {
     fn with_buffers(buffers: Buffers) -> io::Result<Self> {
         // The kernel delivers requests that found no free slot only after another one is answered in the same queue. So
         // a queue's thread sometimes causes a request itself, and for that the daemon must be able to run on its core.
-        require_all_cores_reachable()?;
+        check_can_pin_to_each_core()?;
         let queues = possible_cores()?;
         Ok(Self {
             buffers,
@@ -198,7 +198,7 @@ pub(crate) fn pin_to_core(core: usize) -> io::Result<()> {
 }
 
 /// Fails if the process's CPU affinity excludes a core that is online.
-pub(super) fn require_all_cores_allowed() -> io::Result<()> {
+pub(super) fn check_affinity_has_all_cores() -> io::Result<()> {
     let allowed = sched_getaffinity(None)?;
     if online_cores()?.into_iter().all(|core| allowed.is_set(core)) {
         Ok(())
@@ -209,7 +209,7 @@ pub(super) fn require_all_cores_allowed() -> io::Result<()> {
 
 /// Fails if a cpuset or a seccomp filter keeps the process off a core that is online. The cores are tried on a separate
 /// thread, so that the caller's affinity, which new threads inherit, stays as it is.
-pub(super) fn require_all_cores_reachable() -> io::Result<()> {
+pub(super) fn check_can_pin_to_each_core() -> io::Result<()> {
     let visit = |core| {
         pin_to_core(core).map_err(|error| {
             io::Error::new(error.kind(), format!("the node cannot run on core {core}: {error}"))

@@ -62,8 +62,18 @@ impl Uring {
         self.push(&poll.build().user_data(tag).into())
     }
 
+    /// Submits what was pushed, and collects the completions that are ready.
+    pub(super) fn submit(&mut self) -> io::Result<()> {
+        self.enter(0)
+    }
+
+    /// Like [`Self::submit`], but waits for a completion.
+    pub(super) fn submit_and_wait(&mut self) -> io::Result<()> {
+        self.enter(1)
+    }
+
     /// Submits what was pushed, and waits until there are so many completions.
-    pub(super) fn enter(&mut self, completions: u32) -> io::Result<()> {
+    fn enter(&mut self, completions: u32) -> io::Result<()> {
         let count = self.ring.submission().len() as u32;
         let mut flags = EnterFlags::GETEVENTS;
         // Otherwise `top` shows an idle node as waiting for its disk on all cores. Linux 6.14 lacks the flag.

@@ -19,7 +19,7 @@ use std::io::Read;
 use std::mem;
 
 use super::page_source::{PageSource, ZeroPages};
-use crate::checkpoint::durability::Checkpoints;
+use crate::checkpoint::Checkpoints;
 use crate::checksums::PageChanges;
 use crate::database::Database;
 use crate::error::StoreError;
@@ -187,7 +187,7 @@ impl<'a> Appender<'a> {
         // writes the new wal-index header, from which on readers see the frames.
         wal_index::append(&view, first_frame, &page_numbers)
             .map_err(|e| self.location.index_error(e))?;
-        self.history.adopt_appended(&verified, entry, snapshot_of, &view, &index_header, tip)?;
+        self.history.publish_appended(&verified, entry, snapshot_of, &view, &index_header, tip)?;
         Ok(verified.position)
     }
 

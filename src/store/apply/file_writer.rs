@@ -58,7 +58,7 @@ impl<'a> FileWriter<'a> {
         // The history learns of a local commit by looking at the wal-index. Make it look now: an application with
         // `locking_mode=EXCLUSIVE` restarts the WAL next, without asking for a lock, and the wal-index then shows no
         // trace of its last commit.
-        self.history.refresh();
+        self.history.refresh_visible();
         self.handles
             .files()?
             .end_checkpoint(len)
@@ -74,7 +74,7 @@ impl<'a> FileWriter<'a> {
     ) -> Result<(), StoreError> {
         self.ports.sync_mark()?;
         // If this process is killed during the write, the next daemon has to know that the file is half written.
-        self.history.save_pending_file_write();
+        self.history.save_before_file_write();
         let files = self.handles.files()?;
         // A reader inside the daemon, such as the backup, may hold no lock. It gets a copy of each page that is about
         // to be overwritten or cut off.
@@ -152,7 +152,7 @@ impl<'a> FileWriter<'a> {
         }
         let end = u64::from(header.commit) * u64::from(header.page_size);
         main.set_len(end).map_err(writing)?;
-        Ok(self.history.adopt_sums(&changes, &header))
+        Ok(self.history.record_replayed_pages(&changes, &header))
     }
 
     fn write_zero_page(&self, header: &Header, pgno: u32) -> Result<(), StoreError> {

@@ -124,7 +124,7 @@ impl<'a> InPlaceApplier<'a> {
         self.writer.announce_file_size()?;
         self.writer.invalidate(&overlay);
         let snapshot_of = None;
-        self.history.adopt_in_place(&preview, entry, snapshot_of)?;
+        self.history.record_file_write(&preview, entry, snapshot_of)?;
         // Programs that have left WAL mode see a change counter that depends on the position, which has just moved.
         self.choice.invalidate_header(self.ports);
         Ok(preview.position)
@@ -141,7 +141,7 @@ impl<'a> InPlaceApplier<'a> {
         let preview = self.writer.write_pages(&mut decoder)?;
         let trailer = decoder.finish().map_err(|e| self.location.ltx_error(e))?;
         let position = Position { txid: header.max_txid, checksum: trailer.post_apply };
-        self.history.adopt_replayed(entry, position, preview.pages);
+        self.history.record_replayed(entry, position, preview.pages);
         Ok(position)
     }
 }

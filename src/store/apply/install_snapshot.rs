@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use super::append::Appender;
 use super::file_writer::FileWriter;
 use super::page_source::PageSource;
-use crate::checkpoint::durability::Checkpoints;
+use crate::checkpoint::Checkpoints;
 use crate::checksums::PageChanges;
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
@@ -138,7 +138,7 @@ impl<'a> SnapshotInstaller<'a> {
         // pages. The range of length 0 from offset 0 is the whole file.
         self.writer.announce_file_size()?;
         self.ports.cache().invalidate(0, 0);
-        self.history.adopt_in_place(&preview, entry, Some(incarnation))?;
+        self.history.record_file_write(&preview, entry, Some(incarnation))?;
         // Programs that have left WAL mode see a change counter that depends on the position, which has just moved.
         self.choice.invalidate_header(self.ports);
         Ok(preview.position)
@@ -217,7 +217,7 @@ impl PinnedFile {
             let DatabaseMetadata { page_size, pages, position, .. } = *metadata;
             Some(Self::Pages(PageFile { path, page_size, pages, position }))
         } else {
-            Some(Self::Ltx(location.pinned_path(index)))
+            Some(Self::Ltx(location.pinned_ltx_path(index)))
         }
     }
 

@@ -161,7 +161,7 @@ impl RollbackOverlay {
         }
         // The kernel's cache needs no invalidation, because the application wrote these bytes through it.
         let snapshot_of = None;
-        self.history.adopt_in_place(preview, entry, snapshot_of)?;
+        self.history.record_file_write(preview, entry, snapshot_of)?;
         *slot = None;
         Ok(())
     }

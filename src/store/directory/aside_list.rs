@@ -14,7 +14,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use super::names::{INCOMPLETE, WHY, directories, number_after};
+use super::names::{INCOMPLETE, REASON_FILE, directories, number_after};
 use crate::error::{StoreError, io_at};
 use crate::external::error::SqliteFileError;
 use crate::external::sqlite_file::SqliteFile;
@@ -135,7 +135,7 @@ fn group_in(directory: &Path) -> Result<AsideGroup, StoreError> {
     } else {
         databases.push(database_in(directory)?);
         let mut why = String::new();
-        let read = File::open(directory.join(WHY))
+        let read = File::open(directory.join(REASON_FILE))
             .and_then(|file| file.take(WHY_BYTES_MAX).read_to_string(&mut why));
         if read.is_ok() { why } else { "not known".to_owned() }
     };
@@ -213,7 +213,7 @@ mod tests {
         let directory = aside.path().join("app.db-1-1764300000");
         fs::create_dir(&directory).unwrap();
         fs::write(directory.join("database"), b"rotten").unwrap();
-        fs::write(directory.join(WHY), b"its header was damaged").unwrap();
+        fs::write(directory.join(REASON_FILE), b"its header was damaged").unwrap();
         let kept = list(aside.path()).unwrap();
         assert_eq!((kept.len(), kept[0].why.as_str()), (1, "its header was damaged"));
         let (bytes, mut file) = kept[0].databases[0].open().unwrap();

@@ -21,7 +21,7 @@ mod stopped;
 mod store;
 
 pub use aside_list::{Aside, AsideDatabase, AsideGroup};
-pub(crate) use names::OVERDUE;
+pub(crate) use names::OVERDUE_MARKER;
 pub use recovery::Start;
 pub(crate) use set_aside::copy_aside;
 pub use set_aside::{ForeignDatabase, PagesAside};

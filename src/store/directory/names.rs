@@ -23,13 +23,13 @@ pub const DELETED: &str = "deleted-";
 pub const INCOMPLETE: &str = ".dropped-";
 
 /// The file in a directory of `aside` that says why the database was set aside.
-pub const WHY: &str = "why";
+pub const REASON_FILE: &str = "why";
 
 /// An empty file in a directory of `aside`. It marks an intact database that was set aside only for a snapshot.
-pub const GAVE_WAY: &str = "gave-way";
+pub const INTACT_MARKER: &str = "gave-way";
 
 /// An empty file in a slot. It says that the WAL is synced, and has commits that no quorum has accepted.
-pub const OVERDUE: &str = "overdue";
+pub const OVERDUE_MARKER: &str = "overdue";
 
 /// Parses the number that follows `prefix` in a file name.
 pub fn number_after(name: Option<&OsStr>, prefix: &str) -> Option<u64> {

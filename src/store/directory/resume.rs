@@ -58,7 +58,7 @@ pub fn resume(id: u64, directory: &Path) -> Result<Option<Database>, StoreError>
 }
 
 /// Whether the previous daemon has left pending commits in this database's WAL, which no quorum had accepted yet.
-pub fn has_tail(directory: &Path) -> bool {
+pub fn has_pending_commits(directory: &Path) -> bool {
     saved_progress(directory).is_some_and(|saved| saved.tail.is_some())
 }
 

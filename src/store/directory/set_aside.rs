@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::aside_list::{self, Aside, AsideGroup, aside_in};
-use super::names::{GAVE_WAY, INCOMPLETE, WHY, directories, make_aside_directory};
+use super::names::{INCOMPLETE, INTACT_MARKER, REASON_FILE, directories, make_aside_directory};
 use super::recovery::recover;
 use super::store::Store;
 use crate::database::Database;
@@ -53,7 +53,7 @@ impl Store {
         why: &str,
     ) -> Result<Aside, StoreError> {
         // By this empty file, `take_back` distinguishes an intact database from a damaged one.
-        let mark = database.directory().join(GAVE_WAY);
+        let mark = database.directory().join(INTACT_MARKER);
         fs::File::create(&mark).map_err(io_at("setting aside", &mark))?;
         self.set_aside(database, now, why)
     }
@@ -73,7 +73,7 @@ impl Store {
             let Some(metadata) = aside.metadata else { continue };
             let is_wanted = metadata.name == *name && metadata.incarnation == Some(incarnation);
             let index = metadata.applied.index;
-            if is_wanted && index >= newest_index && aside.directory.join(GAVE_WAY).exists() {
+            if is_wanted && index >= newest_index && aside.directory.join(INTACT_MARKER).exists() {
                 newest_index = index;
                 newest = Some(aside.directory);
             }
@@ -117,7 +117,7 @@ impl Store {
         why: &str,
     ) -> Result<Aside, StoreError> {
         // On a full disk this fails. The files are set aside all the same.
-        let _ = fs::write(directory.join(WHY), why);
+        let _ = fs::write(directory.join(REASON_FILE), why);
         // Give the WAL the name that SQLite expects. A journal is not renamed, because SQLite would then play it back
         // and undo committed pages.
         let wal = directory.join("wal");
@@ -227,7 +227,7 @@ fn copy_slot(slot: &Path, to: &Path) -> io::Result<()> {
         io::copy(&mut File::open(slot.join(name))?, &mut file)?;
         file.sync_all()?;
     }
-    durable::write(&to.join(WHY), REASON.as_bytes())
+    durable::write(&to.join(REASON_FILE), REASON.as_bytes())
 }
 
 /// A database that another replication engine (LiteFS) is about to overwrite.
@@ -283,7 +283,7 @@ impl ForeignDatabase<'_> {
         let metadata = DatabaseMetadata { position, ..DatabaseMetadata::empty(name.clone()) };
         let metadata = metadata.encode().map_err(io::Error::other)?;
         durable::write(&incomplete.join("record"), &metadata)?;
-        durable::write(&incomplete.join(WHY), why.as_bytes())?;
+        durable::write(&incomplete.join(REASON_FILE), why.as_bytes())?;
         fs::rename(&incomplete, &target)?;
         durable::sync_directory(aside)?;
         Ok(Some(target))

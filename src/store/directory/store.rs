@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::aside_list::{self, Aside};
 use super::names::{DELETED, NEW, directories, number_after};
-use super::recovery::{Slot, Start, recover_all};
+use super::recovery::{Slot, Start, open_all};
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::files::page_file::PageFile;
@@ -107,7 +107,7 @@ impl Store {
         Self::start(dir, now, Start::Afresh)
     }
 
-    /// Like [`Store::open`]. With [`Start::Resume`], databases that applications have open stay as they are.
+    /// Like [`Store::open`]. With [`Start::MountKept`], databases that applications have open stay as they are.
     ///
     /// # Errors
     /// As for [`Store::open`], or an open database cannot be resumed. In that case the mount has to end, and the node
@@ -156,7 +156,7 @@ impl Store {
         // Open the database of each slot. The order of the `Err` arms matters.
         let mut set_aside = Vec::new();
         let mut slots = store.slots.lock();
-        let recovered = recover_all(&on_disk, start);
+        let recovered = open_all(&on_disk, start);
         for (Slot { id, directory }, recovered) in on_disk.into_iter().zip(recovered) {
             slots.next = slots.next.max(id.saturating_add(1));
             match recovered {

@@ -4,13 +4,15 @@
 //! an SQLite file, a [`Snapshot`] is an LTX file, and an `IncrementalRead` gives single pages. [`scrub::Scrubber`]
 //! compares the pages with their checksums.
 
+mod begin;
 mod image;
+mod incremental;
 pub mod point;
 pub mod reader;
 pub mod scrub;
 mod snapshot;
 
 pub use image::Image;
-pub use reader::IncrementalRead;
+pub use incremental::IncrementalRead;
 pub use scrub::ScrubFindings;
 pub use snapshot::Snapshot;

@@ -161,7 +161,7 @@ fn a_partly_written_transaction_is_completed_from_the_log() {
     let changes = ["INSERT INTO t VALUES (randomblob(30000))", "DELETE FROM t", "VACUUM"];
     for sql in changes {
         let next = origin.run(sql);
-        node.database.history().save_pending_file_write();
+        node.database.history().save_before_file_write();
         let pages = next.image.len() / 4096;
         for written in [0, pages / 2, pages] {
             let dir = copy(&node);
