@@ -9,6 +9,7 @@
 
 mod block;
 mod error;
+mod released;
 mod replication;
 mod shared;
 mod store;

@@ -8,7 +8,7 @@
 //!
 //! - **A quorum has each published block.** A block is published only when a quorum of the voters has synced it, even
 //!   if the cluster already knows its hash. Without it, node A registers a block and dies before it sends it. B writes
-//!   the same bytes, finds the block registered and sends nothing, and no node has the content.
+//!   the same bytes, finds their hash known and sends nothing, and no node has the content.
 //! - **A witness cannot declare a block lost.** A cluster of two nodes can have a *witness*, which stores no data, and
 //!   lends its vote to one node, so that this one can work alone. The lent vote does not count when [`Blocks::find`]
 //!   asks whether a quorum lacks a block. Without this, node B, working alone, would report the blocks of node A as lost,
@@ -38,6 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The nodes that [`Blocks::fetch`] asks for a block, and the voters among which it needs a quorum to call it lost.
 #[derive(Debug, Clone)]
+// RENAME Quorums -> FetchSources
 pub struct Quorums {
     /// All members but this node.
     pub others: Vec<NodeId>,
@@ -95,14 +96,14 @@ impl Blocks {
             let mut full_nodes = BTreeSet::new();
             while !voters().is_met(|node| stored_on.contains(&node)) {
                 match timeout(RETRY_DELAY, answers.recv()).await {
-                    Ok(Some(OfferResult::Stored(node))) => stored_on.insert(node),
-                    Ok(Some(OfferResult::NoRoom(node))) => full_nodes.insert(node),
+                    Ok(Some(OfferResult::Stored(node))) => _ = stored_on.insert(node),
+                    Ok(Some(OfferResult::NoRoom(node))) => _ = full_nodes.insert(node),
                     // All tasks have ended, so no further result will come.
                     Ok(None) if !full_nodes.is_empty() => return Err(BlockError::NoRoomOnQuorum),
                     Ok(None) => return Err(BlockError::NoQuorum),
                     Err(_elapsed) if is_hopeless() => return Err(BlockError::NoQuorum),
                     Err(_elapsed) => continue,
-                };
+                }
                 // Waiting is useless if even all nodes that may still have room would not form a quorum.
                 if !voters().is_met(|node| !full_nodes.contains(&node)) {
                     return Err(BlockError::NoRoomOnQuorum);
@@ -199,7 +200,7 @@ impl Blocks {
             if let Ok(content) = this.on_disk(move |this| this.store.read(&block)).await {
                 return Ok(content);
             }
-            let in_memory = this.unstored(&block);
+            let in_memory = this.in_memory(&block);
             let was_in_memory = in_memory.is_some();
             let content = match in_memory {
                 Some(content) => content,
@@ -211,7 +212,7 @@ impl Blocks {
                     && !was_in_memory
                 {
                     tracing::debug!(%error, "a fetched block is only kept in memory");
-                    this.keep_unstored(&block, content.clone());
+                    this.keep_in_memory(&block, content.clone());
                 }
                 Ok(content)
             })
@@ -223,10 +224,12 @@ impl Blocks {
     /// Looks for a block in three places: in the old data that this node has set aside after a recovery or a restore, on
     /// the other nodes, and in the backup.
     ///
-    /// If none has it, the error is `Unreachable` if a node that has not answered may still have it, and otherwise `Lost`
-    /// or the backup's own error.
+    /// If none has it, the error is `Unreachable` as long as too few nodes have answered to call the block lost.
+    /// Otherwise it is `Lost`, or the backup's own error.
     async fn find(self: &Arc<Self>, block: Block, quorums: Quorums) -> Result<Content, BlockError> {
-        if let Some(content) = self.on_disk(move |this| Ok(this.store.read_aside(&block))).await? {
+        if let Some(content) =
+            self.on_disk(move |this| Ok(this.store.read_from_old_data(&block))).await?
+        {
             return Ok(content);
         }
 

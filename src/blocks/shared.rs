@@ -1,42 +1,27 @@
 //! [`Blocks`], the object through which a node reads, sends and fetches blocks.
 //!
 //! A *block* is an immutable file with up to 4 MiB of a large file. This module has the state that the operations
-//! share: the local store, the clients for the other nodes, and what must not be deleted yet. [`crate::replication`]
-//! and [`crate::wire`] add the methods for transfers.
-//!
-//! # Deleting replaced content
-//!
-//! When a file is overwritten or removed, its old content stays for two minutes, because a program on some node may
-//! still be reading it. To free the space sooner, each node lists the old content that it does not need, and so
-//! *releases* it ([`Blocks::set_released`]). The leader deletes what all members have released
-//! ([`Blocks::released_by_all`]). The crate `files` makes these lists, whose items are rows of its replicated database.
-//! This module only stores and exchanges them.
-//!
-//! # Rules
-//!
-//! - **Early deletion needs every member.** Old content is deleted before the two minutes are over only if every member
-//!   has seen that no file uses it, and needs it neither for an open file nor for a reader such as the backup
-//!   ([decision](../../docs/internals/decisions/replaced-content.md)). Without this, a download on one node would break
-//!   off when another node replaces the file.
+//! share: the local store, the clients for the other nodes, the *pins* that keep blocks from being deleted, and a few
+//! blocks in memory for which the disk had no room. [`crate::replication`] and [`crate::wire`] add the methods for
+//! transfers, and [`crate::released`] those for deleting early.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, OnceLock, Weak};
 
-use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::block::{Block, BlockId, Content};
 use super::error::BlockError;
 use super::store::BlockStore;
-use super::wire::{Answer, Peer, Released, Request};
+use super::wire::{Peer, Released};
 use litefs_py_base::NodeId;
 use litefs_py_raft::links::Links;
 
 /// A node whose disk is full keeps this many fetched blocks in memory, for the programs that read them.
-const UNSTORED_MAX: usize = 8;
+const IN_MEMORY_MAX: usize = 8;
 
 /// The number of locks in `Blocks::fetch_locks`. A fetch takes the one at the block's id modulo this.
 const FETCH_LOCKS: usize = 61;
@@ -46,6 +31,7 @@ const FETCH_LOCKS: usize = 61;
 pub type BackupReader = Box<dyn Fn(&Block) -> Result<Option<Content>, BlockError> + Send + Sync>;
 
 /// A sorted list of blocks that this node does not delete until the last clone of the list is dropped.
+// RENAME Pin -> BlockPin
 pub type Pin = Arc<Vec<BlockId>>;
 
 /// The blocks of one node, with its connections to the other nodes and to the backup.
@@ -53,6 +39,7 @@ pub struct Blocks {
     pub store: BlockStore,
     /// Blocks are numbered in the order in which files first use them. This node has every block up to this number,
     /// except those that are lost.
+    // RENAME progress -> complete_up_to
     pub progress: AtomicI64,
     /// Reads from the backup a block that no node can provide. It is set once, after this object is made.
     pub backup: OnceLock<BackupReader>,
@@ -60,7 +47,7 @@ pub struct Blocks {
     pub(super) runtime: Handle,
     /// These keep the same block from being fetched twice at once.
     pub(super) fetch_locks: [tokio::sync::Mutex<()>; FETCH_LOCKS],
-    /// The old content that this node does not need, with which it answers [`Request::Released`].
+    /// The replaced content of files that this node no longer needs, for the leader to ask.
     pub(super) released: Mutex<Released>,
     /// The connections to the other nodes.
     links: Arc<dyn Links>,
@@ -69,8 +56,8 @@ pub struct Blocks {
     /// The members whose removal an operator has asked for.
     leaving: Mutex<BTreeSet<NodeId>>,
     /// The fetched blocks that could not be written to the disk, the newest first.
-    unstored: Mutex<VecDeque<(BlockId, Content)>>,
-    /// The [`Pin`]s that were handed out. An entry is dead once its pin has been dropped.
+    in_memory: Mutex<VecDeque<(BlockId, Content)>>,
+    /// The [`BlockPin`]s that were handed out. An entry is dead once its pin has been dropped.
     pins: Mutex<Vec<Weak<Vec<BlockId>>>>,
 }
 
@@ -92,7 +79,7 @@ impl Blocks {
             links,
             peers: Mutex::default(),
             leaving: Mutex::default(),
-            unstored: Mutex::default(),
+            in_memory: Mutex::default(),
             pins: Mutex::default(),
         })
     }
@@ -110,6 +97,7 @@ impl Blocks {
 
     /// Whether an operator is removing `node`, and `node` cannot be reached. The blocks that only that node has then count
     /// as lost.
+    // RENAME is_given_up -> is_unreachable_and_leaving
     pub(super) fn is_given_up(&self, node: NodeId) -> bool {
         self.leaving.lock().contains(&node) && !self.links.reaches(node.0)
     }
@@ -132,23 +120,23 @@ impl Blocks {
     }
 
     /// Returns a fetched block that is kept in memory, because it could not be written to the disk.
-    pub(super) fn unstored(&self, block: &Block) -> Option<Content> {
-        let unstored = self.unstored.lock();
-        unstored.iter().find(|(id, _)| *id == block.id).map(|(_, content)| content.clone())
+    pub(super) fn in_memory(&self, block: &Block) -> Option<Content> {
+        let in_memory = self.in_memory.lock();
+        in_memory.iter().find(|(id, _)| *id == block.id).map(|(_, content)| content.clone())
     }
 
     /// Keeps a fetched block in memory, and drops the oldest one if there are too many.
-    pub(super) fn keep_unstored(&self, block: &Block, content: Content) {
-        let mut unstored = self.unstored.lock();
-        unstored.push_front((block.id, content));
-        unstored.truncate(UNSTORED_MAX);
+    pub(super) fn keep_in_memory(&self, block: &Block, content: Content) {
+        let mut in_memory = self.in_memory.lock();
+        in_memory.push_front((block.id, content));
+        in_memory.truncate(IN_MEMORY_MAX);
     }
 
     /// Reads a piece (64 KiB) of a block from this node's disk or memory, and fetches nothing. Blocks the calling
     /// thread.
     pub fn read_piece(&self, block: &Block, index: usize) -> Result<Vec<u8>, BlockError> {
         self.store.read_piece(block, index).or_else(|error| {
-            self.unstored(block).map(|content| content.piece(index).to_vec()).ok_or(error)
+            self.in_memory(block).map(|content| content.piece(index).to_vec()).ok_or(error)
         })
     }
 
@@ -164,33 +152,5 @@ impl Blocks {
 
     pub fn is_pinned(&self, id: BlockId) -> bool {
         self.pins.lock().iter().filter_map(Weak::upgrade).any(|pin| pin.binary_search(&id).is_ok())
-    }
-}
-
-/// The most rows that a node reports as released, because the report has to fit into one network frame. Further rows
-/// follow in later reports, when the leader has deleted these.
-const ROWS_MAX: usize = 32_768;
-
-impl Blocks {
-    /// Replaces the list of the old content that this node does not need.
-    pub fn set_released(&self, rows: Released) {
-        *self.released.lock() = rows.into_iter().take(ROWS_MAX).collect();
-    }
-
-    /// Returns the rows that this node and all of `others` have released. The result is empty if any of them does not
-    /// answer. Works with any executor.
-    pub async fn released_by_all(self: &Arc<Self>, others: Vec<NodeId>) -> Released {
-        let ask = |node| {
-            let peer = self.peer(node);
-            self.runtime.spawn(async move { peer.ask(&Request::Released, None).await })
-        };
-        let mut by_all = self.released.lock().clone();
-        for answer in join_all(others.into_iter().map(ask)).await {
-            match answer {
-                Ok(Ok((Answer::Released(rows), _))) => by_all.retain(|row| rows.contains(row)),
-                _ => by_all.clear(),
-            }
-        }
-        by_all
     }
 }

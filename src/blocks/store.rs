@@ -372,13 +372,13 @@ impl BlockStore {
     }
 
     /// Reads an undamaged copy from any store that was set aside.
-    pub(super) fn read_aside(&self, block: &Block) -> Option<Content> {
+    pub(super) fn read_from_old_data(&self, block: &Block) -> Option<Content> {
         self.asides().ok()?.iter().find_map(|(_, store)| store.read_file(block).ok())
     }
 
     /// Reads any undamaged copy on this node's disk, including those that were set aside.
     pub fn read_any(&self, block: &Block) -> Result<Content, BlockError> {
-        self.read(block).or_else(|error| self.read_aside(block).ok_or(error))
+        self.read(block).or_else(|error| self.read_from_old_data(block).ok_or(error))
     }
 
     /// Moves a block here from the store `aside`, which is about to be deleted. A rename needs no room on the disk.

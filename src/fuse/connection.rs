@@ -86,6 +86,7 @@ impl Connection {
     /// With devices, the number is the count of requests read. With rings, the kernel does not say whether a request
     /// waits. So each call sends a numbered ping to the workers, and the result is the oldest ping that one of them has
     /// not seen.
+    // RENAME waiting_request -> probe_progress
     pub fn waiting_request(&self) -> Option<u64> {
         if let Some(rings) = &self.rings {
             return rings.ping();
@@ -103,6 +104,7 @@ impl Connection {
     }
 
     /// Whether [`Self::leave`] was called.
+    // RENAME is_left -> is_handed_over
     pub fn is_left(&self) -> bool {
         self.left.load(Ordering::Acquire)
     }
@@ -122,6 +124,7 @@ impl Connection {
     }
 
     /// Takes ownership of a backing file that the previous daemon registered under this id.
+    // RENAME known_backing -> adopt_backing
     pub fn known_backing(self: &Arc<Self>, id: u32) -> BackingId {
         BackingId { connection: Arc::clone(self), id }
     }

@@ -83,6 +83,7 @@ impl Reply {
     }
 
     /// Whether the next daemon gets the request if this is dropped.
+    // RENAME is_left -> is_handed_over
     pub fn is_left(&self) -> bool {
         self.connection.is_left()
     }

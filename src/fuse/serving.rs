@@ -1,9 +1,9 @@
 //! The worker threads that receive a mount's FUSE requests, and pass them to a [`Filesystem`].
 //!
 //! [`serve`] starts one thread for each descriptor of `/dev/fuse`. If the connection uses `io_uring` (its *rings*), it
-//! also starts one for each core, which serves the kernel's queue for that core. The descriptor then delivers only
-//! FORGET and INTERRUPT. The workers run until the mount ends, or until the daemon *leaves* the connection to its
-//! successor.
+//! also starts one for each core. That thread runs a [`Queue`] with its own [`Uring`], and all share the connection's
+//! [`Rings`]. The descriptor then delivers only FORGET and INTERRUPT. The workers run until the mount ends, or until
+//! the daemon hands the connection over to its successor.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -149,9 +149,8 @@ impl<F: Filesystem> Worker<F> {
     }
 
     /// Causes a harmless request (statfs) on a core in the background, unless `is_prodding` says that one is under way.
-    /// The kernel delivers requests that found no free buffer only when another one is answered, so the queue needs
-    /// this after it has added buffers. The call goes through the helper process, so that a killed daemon never waits
-    /// for its own answer.
+    /// A request that finds no free buffer waits in the kernel. Adding buffers does not deliver it, but answering any
+    /// other request does. A child process makes the call, so that a killed daemon never waits for its own answer.
     ///
     /// Nothing can run on a core that is offline, so this does nothing then. The daemon's watchdog wakes the thread of
     /// each online core periodically, so the thread gets here again when its core is back.
@@ -160,11 +159,11 @@ impl<F: Filesystem> Worker<F> {
             return;
         }
         let connection = Arc::clone(&self.connection);
-        let call = Call::Prod(path.into(), core);
-        let is_running = Arc::clone(is_prodding);
+        let call = Call::Prod { path: path.into(), core };
+        let flag = Arc::clone(is_prodding);
         let started = Builder::new().name("fuse-prod".into()).spawn(move || {
             let outcome = connection.call(&call);
-            is_running.store(false, Ordering::SeqCst);
+            flag.store(false, Ordering::SeqCst);
             if outcome.is_ok() {
                 connection.rings.iter().for_each(|rings| rings.wake(core));
             }

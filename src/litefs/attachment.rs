@@ -11,6 +11,13 @@
 //! 3. It *sets aside* each database that may have other transactions: it stores a copy that the operator can export.
 //! 4. It allows the attachment.
 //!
+//! | The primary's answer for a database | Set aside | Overwritten by LiteFS |
+//! |---|---|---|
+//! | `Follows`: it has all of this node's transactions | no | no |
+//! | `Diverged`: it has other transactions | yes | yes |
+//! | `Unknown`: it cannot tell | unless LiteFS has followed this primary before | yes |
+//! | `Lacking`: it has no such database | yes | no |
+//!
 //! The primary is the *holder* of the lease in the Raft log. A *tenure* is one node's time as primary, and is identified
 //! by a number that rises with each new primary.
 
@@ -73,33 +80,24 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
         applied.mark_unchanged();
         let holder = litefs.raft.state().lease().holder().cloned();
         if let Some(holder) = holder {
-            let is_allowed = || *litefs.attachment.allowed.lock() == Some(holder.tenure);
             // Steps 1 to 4, if another node has become the primary.
-            if !is_allowed() && holder.node != litefs.node_id {
+            if !litefs.may_attach_to(&holder) && holder.node != litefs.node_id {
                 *litefs.attachment.allowed.lock() = None;
                 litefs.tunnels.close_all();
                 to_overwrite = litefs.allow_attachment(&holder, last_tenure).await;
             }
-            // Record the tenure once this node is its primary, or follows it. A replica follows only when LiteFS has
-            // overwritten all diverged databases, because until then it still has data of an earlier tenure.
-            let status = litefs.cached_status();
-            let attached = status.attached_to.is_some() && is_allowed();
-            let all_overwritten = || {
-                to_overwrite
-                    .iter()
-                    .all(|(name, old_position)| status.positions.get(name) != Some(old_position))
-            };
-            let follows = attached && all_overwritten();
-            let is_primary = holder.node == litefs.node_id && status.primary;
-            let takes_part = is_primary || follows;
-            if takes_part && last_tenure != Some(holder.tenure) {
+            if litefs.takes_part_in_tenure(&holder, &to_overwrite)
+                && last_tenure != Some(holder.tenure)
+            {
                 last_tenure = Some(holder.tenure);
                 litefs.remember_tenure(holder.tenure).await;
             }
-        } else if litefs.attachment.allowed.lock().take().is_some() {
-            // The lease has just become vacant, and `take` has withdrawn the permission to attach. LiteFS may still wait on
-            // its connection to the old primary, and cannot acquire the lease while it does. So that connection is closed.
-            litefs.tunnels.close_all();
+        } else {
+            // The lease is vacant. LiteFS cannot acquire it while it waits on its connection to the old primary.
+            let was_allowed = litefs.attachment.allowed.lock().take().is_some();
+            if was_allowed {
+                litefs.tunnels.close_all();
+            }
         }
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },
@@ -109,6 +107,23 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
 }
 
 impl Litefs {
+    fn may_attach_to(&self, holder: &Holder) -> bool {
+        *self.attachment.allowed.lock() == Some(holder.tenure)
+    }
+
+    /// Whether this node is the primary of the holder's tenure, or follows it. A replica follows only when LiteFS has
+    /// overwritten all of `to_overwrite`, because until then it still has data of an earlier tenure.
+    fn takes_part_in_tenure(&self, holder: &Holder, to_overwrite: &Positions) -> bool {
+        let status = self.cached_status();
+        let follows = status.attached_to.is_some()
+            && self.may_attach_to(holder)
+            && to_overwrite
+                .iter()
+                .all(|(name, old_position)| status.positions.get(name) != Some(old_position));
+        let is_primary = holder.node == self.node_id && status.primary;
+        is_primary || follows
+    }
+
     /// Reads [`LAST_TENURE_FILE`]. Returns `None` if it is missing or unreadable.
     fn read_last_tenure(&self) -> Option<u64> {
         std::fs::read_to_string(self.settings.private_dir.join(LAST_TENURE_FILE))
@@ -131,7 +146,8 @@ impl Litefs {
     }
 
     /// Compares the databases, and then lets LiteFS attach to `holder`. Retries until that succeeds or the tenure ends.
-    /// Returns the databases that LiteFS will overwrite. `last_tenure` is the last tenure that this node took part in.
+    /// Returns the databases that LiteFS will overwrite, which are none if the tenure has ended. `last_tenure` is the
+    /// last tenure that this node took part in.
     async fn allow_attachment(
         self: &Arc<Self>,
         holder: &Holder,
@@ -187,17 +203,13 @@ impl Litefs {
         let primary = self.name_of(holder.node);
         // If LiteFS has followed this primary before, nobody else has written since, so the history cannot have diverged.
         let followed_before = last_tenure == Some(holder.tenure);
-        // LiteFS overwrites each database whose history may differ. It leaves one alone that the primary does not have.
         let will_be_overwritten = |name: &String| {
             matches!(compared.get(name), Some(Comparison::Diverged | Comparison::Unknown))
         };
         let mut to_overwrite = ours.positions.clone();
         to_overwrite.retain(|name, _| will_be_overwritten(name));
-        // A copy is made of each database that may have transactions which the primary lacks. That is not the same set:
-        // it includes the databases that the primary does not have at all.
         let to_set_aside = ours.positions.into_iter().filter_map(|(name, position)| {
             let why = match compared.get(&name) {
-                // The primary has all of this node's transactions.
                 Some(Comparison::Follows) => return None,
                 Some(Comparison::Unknown) if followed_before => return None,
                 Some(Comparison::Unknown) => {
@@ -210,7 +222,7 @@ impl Litefs {
                 }
                 Some(Comparison::Lacking) | None => format!("{primary} became primary without it"),
             };
-            Some(Diverged { name, position, why })
+            Some(ToSetAside { name, position, why })
         });
         let to_set_aside: Vec<_> = to_set_aside.collect();
         if to_set_aside.is_empty() {
@@ -231,8 +243,8 @@ impl Litefs {
     }
 }
 
-/// A database that has to be set aside.
-struct Diverged {
+/// A database that may have transactions which the primary lacks.
+struct ToSetAside {
     name: String,
     position: Position,
     /// The reason, as the operator will read it.
@@ -243,10 +255,10 @@ struct Diverged {
 fn set_all_aside(
     directory: &Path,
     aside: &Path,
-    diverged: Vec<Diverged>,
+    databases: Vec<ToSetAside>,
 ) -> Result<u64, SetAsideError> {
     let mut new_copies = 0;
-    for Diverged { name, position, why } in diverged {
+    for ToSetAside { name, position, why } in databases {
         let database = DatabaseName::new(name.clone())?;
         let copied = set_litefs_aside(directory, &database, position, aside, &why, unix_seconds());
         let copied = copied.map_err(|source| SetAsideError::Io { name: name.clone(), source })?;

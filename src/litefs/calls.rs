@@ -123,7 +123,9 @@ impl Litefs {
             }
             HandOverCall::TAG => {
                 let Handover { to, asked, within_ms } = HandOverCall::read_request(request)?;
-                let done = self.hand_over(to, Some(asked), Duration::from_millis(within_ms)).await;
+                let done = self
+                    .switch_over_as_primary(to, Some(asked), Duration::from_millis(within_ms))
+                    .await;
                 HandOverCall::write_answer(&done.map_err(|error| RemoteError(error.to_string())))
             }
             _ => Err(HandlerError::UnknownTag(LITEFS_METHOD)),

@@ -181,6 +181,7 @@ fn unavailable(name: &DatabaseName, why: &str) -> TransferError {
 }
 
 /// The error for a failed import request. Unless LiteFS has clearly refused it, the import may still succeed.
+// RENAME refused -> import_failed
 fn refused(name: &DatabaseName, error: &ClientError) -> TransferError {
     let advice = match error {
         ClientError::Refused { .. } => "try again",

@@ -49,6 +49,7 @@
 mod access;
 mod attachment;
 mod calls;
+mod candidacy;
 mod client;
 mod consul;
 mod copies;

@@ -1,9 +1,9 @@
 //! [`Litefs`], the shared state of a node that replicates with LiteFS, and its start and stop.
 //!
 //! The daemon runs LiteFS as a child process. One node's LiteFS is the *primary* and takes all writes: the one that holds
-//! the *lease*, which the daemons keep in their Raft log. The others are replicas, and are *attached* to the primary
-//! while they stream its changes. A *tenure* is the serial number of a primary, and a *position* is the last transaction
-//! id and checksum of a database.
+//! the *lease*, which the daemons keep in their Raft log in place of Consul. LiteFS holds it for a *session*, which it
+//! has to renew. The others are replicas, and are *attached* to the primary while they stream its changes. A *tenure*
+//! is the serial number of a primary, and a *position* is the last transaction id and checksum of a database.
 //!
 //! The node creates one [`Litefs`], and reads its status for the API. [`Litefs::start`] spawns the background tasks. To
 //! shut down, the node calls [`Litefs::retire`] and then [`Litefs::stop`]. The other modules of the crate add their own
@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::attachment::keep_attached;
+use super::candidacy::resign_when_demoted;
 use super::client::Client;
 use super::data::{litefs_cluster_id, litefs_positions};
 use super::error::HandoverError;
@@ -32,7 +33,6 @@ use super::positions::{LitefsStatus, Positions, is_existing};
 use super::process::application::BeforeExec;
 use super::process::supervisor::{OwnExecutable, supervise};
 use super::settings::Settings;
-use super::switchover::resign_when_demoted;
 use super::tunnel::{Tunnels, incoming_tunnels};
 use super::wal_indexes::WalIndexes;
 use super::{access, consul, sockets};
@@ -82,9 +82,10 @@ pub struct Litefs {
 
     // The state that the background tasks share.
     pub(super) process: ProcessState,
+    // RENAME lease -> local_lease
     pub(super) lease: LeaseState,
     pub(super) attachment: AttachmentState,
-    /// The `-shm` files that the daemon keeps open (see [`Self::update_wal_indexes`]).
+    /// The `-shm` files that the daemon keeps open (see [`Self::open_or_close_shm_files`]).
     wal_indexes: WalIndexes,
     /// Held while this node hands the primary's role over to another one.
     pub(super) switchover: tokio::sync::Mutex<()>,
@@ -196,7 +197,7 @@ impl Litefs {
 
     /// Whether LiteFS may be this cluster's replication engine. That is false once the Raft log shows that the cluster uses
     /// the other engine, which is built into the daemon.
-    pub(super) fn is_cluster_engine(&self) -> bool {
+    pub(super) fn cluster_admits_litefs(&self) -> bool {
         self.raft.state().engine().admits(EngineKind::Litefs)
     }
 
@@ -276,13 +277,13 @@ impl Litefs {
     /// Opens or closes the wal-indexes (`-shm` files), as the node's role and its databases now require. If SQLite deleted
     /// and recreated such a file while LiteFS applies a primary's transactions, the application could die of SIGBUS. The
     /// daemon prevents that by holding the locks of an idle connection.
-    pub(super) async fn update_wal_indexes(&self) {
-        self.wal_indexes.update(&self.settings.mount, || self.replicated_databases()).await;
+    pub(super) async fn open_or_close_shm_files(&self) {
+        self.wal_indexes.update(&self.settings.mount, || self.databases_needing_open_shm()).await;
     }
 
     /// Returns the databases to which LiteFS may apply another node's transactions, so that their wal-indexes have to stay
     /// open. Those are all databases on a replica and on a primary that is handing over, and none on any other primary.
-    fn replicated_databases(&self) -> Positions {
+    fn databases_needing_open_shm(&self) -> Positions {
         let is_handing_over = self.switchover.try_lock().is_err();
         let mut status = self.cached_status();
         let stays_primary = status.primary && !is_handing_over && self.holds_lease();
@@ -399,6 +400,7 @@ impl Litefs {
 
     /// Returns the mesh's handler for connections from other nodes' LiteFS to this one.
     #[must_use]
+    // RENAME streams -> tunnel_handler
     pub fn streams(&self) -> Arc<dyn StreamHandler> {
         incoming_tunnels(self.settings.socket(sockets::LITEFS))
     }
@@ -418,7 +420,7 @@ impl Litefs {
         };
         // No target is named, so the most up-to-date replica is chosen, and no requester is recorded.
         let handed_over = tokio::select! {
-            result = self.hand_over(None, None, within) => result,
+            result = self.switch_over_as_primary(None, None, within) => result,
             () = quorum_lost => Err(HandoverError::NoQuorum),
         };
         match handed_over {

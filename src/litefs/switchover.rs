@@ -12,11 +12,7 @@
 //! 4. Tell LiteFS to hand the lease over, and wait until the target holds it.
 //! 5. Release the HALT locks. One that expires blocks the replicas, so each is released, whatever happened.
 //!
-//! # Rules
-//!
-//! - **Only voting candidates are primary.** Only a Raft voter with `litefs.candidate: true` takes the lease, and a
-//!   primary that loses its vote hands it over. Without it, a learner that was meant to only read would take all
-//!   writes.
+//! `candidacy.rs` decides which nodes may be primary.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +25,8 @@ use super::node::Litefs;
 use super::positions::{LitefsStatus, Positions, holds_all_of};
 use super::process::application::BeforeExec;
 use litefs_py_base::engine::SwitchoverError;
-use litefs_py_base::{Backoff, NodeId, Position};
-use litefs_py_logic::cluster::{IntendedRole, LeaseChange};
+use litefs_py_base::{NodeId, Position};
+use litefs_py_logic::cluster::LeaseChange;
 use litefs_py_mesh::{Call, PeerEventKind};
 
 /// The longest time for which writers are blocked.
@@ -49,7 +45,7 @@ impl Litefs {
     /// called on any node, and forwards the request to the primary. `asked` says who requested it.
     ///
     /// # Errors
-    /// The primary has not changed.
+    /// The switchover was refused, or was not confirmed in time. In the second case the primary may still change.
     pub async fn switch_over(
         self: &Arc<Self>,
         to: Option<NodeId>,
@@ -59,7 +55,7 @@ impl Litefs {
         let no_primary = || SwitchoverError::Unavailable("no node is primary".to_owned());
         let holder = self.raft.state().lease().holder().ok_or_else(no_primary)?.node;
         if holder == self.node_id {
-            let done = self.hand_over(to, Some(asked), within).await;
+            let done = self.switch_over_as_primary(to, Some(asked), within).await;
             return done.map_err(|error| SwitchoverError::Unavailable(error.to_string()));
         }
         let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
@@ -72,7 +68,7 @@ impl Litefs {
 
     /// Carries out steps 1 to 5 on the primary, and returns the new primary. The arguments are those of
     /// [`Self::switch_over`]. `asked` is `None` if the primary hands over because it shuts down.
-    pub(super) async fn hand_over(
+    pub(super) async fn switch_over_as_primary(
         self: &Arc<Self>,
         to: Option<NodeId>,
         asked: Option<String>,
@@ -83,7 +79,8 @@ impl Litefs {
         if !ours.primary {
             return Err(HandoverError::NotPrimary);
         }
-        // This node has promoted itself to run migrations, which would fail if another node took over now.
+        // This node has promoted itself to run migrations, which would fail if another node took over now. A node
+        // that is shutting down (retiring) hands over all the same.
         if *self.process.before_exec.lock() == BeforeExec::NeedsPrimary && !self.is_retiring() {
             return Err(HandoverError::Preparing(self.settings.name.clone()));
         }
@@ -91,14 +88,15 @@ impl Litefs {
         let (target, target_status) = self.choose_target(to, &ours.positions).await?;
         let choose = LeaseChange::Choose { node: target, asked: asked.clone() };
         self.propose(choose, REQUEST_TIMEOUT).await??;
-        // This node is about to be a replica, on which the daemon has to keep the `-shm` files open.
-        self.update_wal_indexes().await;
+        // This node is about to be a replica, on which the daemon has to keep the `-shm` files open, or
+        // applications could die of SIGBUS (see `wal_indexes.rs`).
+        self.open_or_close_shm_files().await;
         // Steps 2 to 4. LiteFS identifies a HALT lock by a number that its taker chooses.
         let lock_id = i64::from(rand::random::<u32>());
         let mut halted = Vec::new();
         let within = within.min(WRITES_BLOCKED_MAX);
         let handed =
-            timeout(within, self.halt_and_hand_over(&target_status, target, lock_id, &mut halted))
+            timeout(within, self.halt_and_pass_lease(&target_status, target, lock_id, &mut halted))
                 .await;
         let handed = handed.unwrap_or(Err(HandoverError::Timeout(within)));
         // Step 5.
@@ -218,7 +216,7 @@ impl Litefs {
     }
 
     /// Steps 2 to 4. The caller has to release the lock on each database in `halted`, even if this fails or is cancelled.
-    async fn halt_and_hand_over(
+    async fn halt_and_pass_lease(
         &self,
         target_status: &LitefsStatus,
         target: NodeId,
@@ -241,77 +239,6 @@ impl Litefs {
                 return Err(HandoverError::NotAcquired(self.name_of(target)));
             }
             sleep(POLL_INTERVAL).await;
-        }
-    }
-}
-
-/// How long one switchover may take.
-const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The first and the longest delay before a switchover is tried again.
-const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
-/// The interval between checks whether LiteFS uses the lease that its node has.
-const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-impl Litefs {
-    /// Whether this node may become the primary, now or later. Unlike [`Self::is_eligible`], it is also true for a node
-    /// that has just joined as a learner, and that the cluster is going to make a voter.
-    pub(crate) fn is_candidate(&self) -> bool {
-        let intended_role = self.raft.state().registry().intended_role(self.node_id);
-        self.settings.candidate
-            && match intended_role {
-                Some(role) => role == IntendedRole::Voter,
-                None => self.is_voter(),
-            }
-    }
-
-    /// Whether this node may take the lease now: it is a candidate, and a Raft voter.
-    pub(crate) fn is_eligible(&self) -> bool {
-        self.settings.candidate && self.is_voter()
-    }
-
-    fn is_voter(&self) -> bool {
-        self.raft.membership().borrow().voters.contains(&self.node_id)
-    }
-
-    /// Makes this node the primary, and keeps trying until applications can write here. `asker` names the setting or
-    /// command that wants this.
-    pub(crate) async fn promote(self: &Arc<Self>, asker: &str) {
-        let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
-        let mut last_logged = None;
-        while !(self.holds_lease() && self.cached_status().primary) {
-            if self.holds_lease() {
-                // The lease is here already, but LiteFS has not reported its new role yet.
-                sleep(PROMOTION_POLL_INTERVAL).await;
-                continue;
-            }
-            let asked = format!("{asker} of {}", self.settings.name);
-            if let Err(error) =
-                self.switch_over(Some(self.node_id), asked, SWITCHOVER_TIMEOUT).await
-            {
-                let why = error.to_string();
-                if last_logged.as_ref() != Some(&why) {
-                    tracing::info!(why, "this node cannot become the primary yet");
-                    last_logged = Some(why);
-                }
-                sleep(backoff.next_delay()).await;
-            } else {
-                // This node may not have applied the new holder yet.
-                self.raft.catch_up().await;
-            }
-        }
-    }
-}
-
-/// Hands the lease over when this node has it and loses its vote. Runs until LiteFS has stopped.
-pub async fn resign_when_demoted(litefs: Arc<Litefs>) {
-    let mut applied = litefs.raft.applied();
-    while applied.changed().await.is_ok() {
-        while litefs.holds_lease() && !litefs.is_voter() {
-            let asked = format!("the demotion of {}", litefs.settings.name);
-            if let Err(error) = litefs.hand_over(None, Some(asked), SWITCHOVER_TIMEOUT).await {
-                tracing::warn!(%error, "this learner is still the primary");
-                sleep(RETRY_DELAY.1).await;
-            }
         }
     }
 }

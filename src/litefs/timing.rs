@@ -3,7 +3,7 @@
 //!
 //! Time counts from when the last renewal was requested that a quorum confirmed:
 //!
-//! - the daemon renews the lease every [`renew_each`],
+//! - the daemon renews the lease every [`renewal_interval`],
 //! - LiteFS may write for [`confirmed`] after the last confirmed renewal,
 //! - LiteFS renews at the daemon every half of [`LITEFS_TTL`], and stops writing at once when the
 //!   daemon refuses,
@@ -29,7 +29,7 @@ pub fn answer(ttl: Duration) -> Duration {
 }
 
 /// The interval at which the daemon renews the lease.
-pub fn renew_each(ttl: Duration) -> Duration {
+pub fn renewal_interval(ttl: Duration) -> Duration {
     (ttl / 8).min(Duration::from_secs(1))
 }
 
@@ -82,7 +82,7 @@ mod tests {
             );
             assert!(lost(ttl) > asks + silent_daemon(ttl), "the daemon is paused just before");
             assert!(answer(ttl) * 2 <= LITEFS_TTL, "far below the time to live");
-            assert!(renew_each(ttl) + answer(ttl) <= confirmed(ttl), "one may fail");
+            assert!(renewal_interval(ttl) + answer(ttl) <= confirmed(ttl), "one may fail");
         }
         assert!(lost(Duration::from_secs(3)) < Duration::from_millis(3500));
     }

@@ -60,6 +60,7 @@ impl PageChanges {
     ///
     /// # Errors
     /// The page is invalid, and was not added.
+    // RENAME page -> add_page
     pub fn page(&mut self, pgno: u32, bytes: &[u8]) -> Result<(), ChangeError> {
         if pgno <= self.sums.last().map_or(0, |(last, _)| *last) {
             return Err(ChangeError::Order(pgno));

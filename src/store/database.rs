@@ -40,7 +40,7 @@ use super::location::Location;
 use super::lock_cache::LockCacheFiles;
 use super::metadata::DatabaseMetadata;
 use super::pending_frames::PendingFrames;
-use super::ports::Ports;
+use super::ports::DaemonServices;
 use super::read::point::CommittedPages;
 use super::read::reader::Readers;
 use super::read::scrub::Scrubber;
@@ -71,7 +71,7 @@ pub struct Sizes {
 ///
 /// # Life cycle
 ///
-/// 1. `Store` creates it empty or from a snapshot, or finds it at startup. The caller connects its [`Ports`] to the
+/// 1. `Store` creates it empty or from a snapshot, or finds it at startup. The caller connects its [`DaemonServices`] to the
 ///    lock table and the Raft log at once, and to the kernel's cache when the mount shows the database.
 /// 2. A database that was found with commits is *recovering*: the Raft log is replayed into its file, until
 ///    [`History::finish_recovery`] has compared the checksum or a snapshot has replaced its content. One that is
@@ -98,7 +98,7 @@ pub struct Database {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
     journal: RollbackJournal,
-    ports: Arc<Ports>,
+    ports: Arc<DaemonServices>,
     history: Arc<History>,
     choice: Arc<JournalChoice>,
     restart: RestartState,
@@ -179,7 +179,7 @@ impl Database {
         let location = Arc::clone(handles.location());
         let handles = Arc::new(handles);
         let journal = RollbackJournal::new(location.clone());
-        let ports = Arc::new(Ports::new(location.clone()));
+        let ports = Arc::new(DaemonServices::new(location.clone()));
         let history = Arc::new(History::new(handles.clone(), state));
         let choice = Arc::new(JournalChoice::new(handles.clone(), history.clone()));
         let restart = RestartState::new(handles.clone(), history.clone());
@@ -211,7 +211,7 @@ impl Database {
     }
 
     /// The connections to the daemon's lock table, the kernel's cache of the mount, and the Raft log.
-    pub fn ports(&self) -> &Ports {
+    pub fn ports(&self) -> &DaemonServices {
         &self.ports
     }
 

@@ -29,7 +29,7 @@ use super::file_handles::FileHandles;
 use super::files::bytes::remove_if_there;
 use super::history::History;
 use super::location::Location;
-use super::ports::Ports;
+use super::ports::DaemonServices;
 use litefs_py_base::JournalMode;
 use litefs_py_logic::sqlite::header;
 
@@ -50,7 +50,7 @@ pub struct JournalChoice {
     history: Arc<History>,
     /// Whether programs of this node use a rollback journal, though the file says WAL.
     wal_left: AtomicBool,
-    /// Whether the WAL is suspended for the moment ([`Self::suspend_wal`]), though the file says WAL.
+    /// Whether the WAL is suspended for the moment ([`Self::set_wal_suspended`]), though the file says WAL.
     wal_suspended: AtomicBool,
     /// Whether the mount shows a `-wal` file to programs of this node, whatever the header says.
     wal_shown: AtomicBool,
@@ -76,17 +76,20 @@ impl JournalChoice {
     }
 
     /// Sets whether programs of this node have left WAL mode. [`Self::save`] writes that to disk.
+    // RENAME leave_wal -> set_wal_left
     pub fn leave_wal(&self, left: bool) {
         self.wal_left.store(left, Ordering::Release);
     }
 
-    /// Sets whether the WAL is suspended. An application reads the file without the WAL after it has removed the WAL, or
-    /// has just written WAL mode into the header, until it releases its lock on the database. The WAL is empty then.
+    /// Sets whether the WAL is suspended. That begins when a program removes the WAL, or writes WAL mode into the
+    /// header. It ends when that program releases its lock on the database. The WAL is empty meanwhile.
+    // RENAME suspend_wal -> set_wal_suspended
     pub fn suspend_wal(&self, is_suspended: bool) {
         self.wal_suspended.store(is_suspended, Ordering::Release);
     }
 
     /// Whether the WAL was left or is suspended, so that this node uses a rollback journal though the file says WAL.
+    // RENAME is_wal_unused -> overrides_to_rollback
     pub fn is_wal_unused(&self) -> bool {
         self.is_wal_left() || self.wal_suspended.load(Ordering::Acquire)
     }
@@ -105,6 +108,7 @@ impl JournalChoice {
     }
 
     /// Sets whether the mount shows a `-wal` file to programs of this node.
+    // RENAME show_wal -> set_wal_shown
     pub fn show_wal(&self, is_shown: bool) {
         self.wal_shown.store(is_shown, Ordering::Release);
     }
@@ -125,8 +129,8 @@ impl JournalChoice {
     ///
     /// The patched header says rollback journal, and has another change counter. These programs keep their page cache as
     /// long as that counter stays the same (`sqlite3PagerSharedLock`), but the counter in the file need not move with
-    /// the transactions of other nodes. So the programs see the transaction number instead, plus a large constant. The
-    /// constant keeps the result from equalling the file's own counter, which the program that left WAL mode remembers.
+    /// the transactions of other nodes. So the programs see the transaction number instead, plus a large `base`. The
+    /// base keeps the result from equalling the file's own counter, which the program that left WAL mode remembers.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -138,9 +142,9 @@ impl JournalChoice {
         if self.handles.read_database(0, &mut head)? < head.len() {
             return Ok(());
         }
-        // The incarnation differs for each database that has had this name, so each gets another constant.
-        let start = (self.history.incarnation().unwrap_or_default().0 as u32).wrapping_mul(SCATTER);
-        let counter = start.wrapping_add(self.history.position().txid.0 as u32).to_be_bytes();
+        // The incarnation differs for each database that has had this name, so each gets another base.
+        let base = (self.history.incarnation().unwrap_or_default().0 as u32).wrapping_mul(SCATTER);
+        let counter = base.wrapping_add(self.history.position().txid.0 as u32).to_be_bytes();
         // Overwrites the bytes of the header field at `field_offset`, as far as they lie within `bytes`.
         let mut patch = |field_offset: u64, value: &[u8]| {
             for (file_offset, byte) in (field_offset..).zip(value) {
@@ -154,7 +158,8 @@ impl JournalChoice {
         patch(VERSIONS, &[1, 1]);
         patch(CHANGE_COUNTER, &counter);
         // If the change counter equals the version-valid-for number in the file, the two must stay equal.
-        if head[24..28] == head[92..96] {
+        let field = |at: u64| &head[at as usize..][..4];
+        if field(CHANGE_COUNTER) == field(VALID_FOR) {
             patch(VALID_FOR, &counter);
         }
         Ok(())
@@ -162,7 +167,7 @@ impl JournalChoice {
 
     /// Drops the header from the kernel's cache if this node has left WAL mode. Programs then see a change counter that
     /// moves with every transaction, whether it wrote the first page or not.
-    pub(crate) fn invalidate_header(&self, ports: &Ports) {
+    pub(crate) fn invalidate_header(&self, ports: &DaemonServices) {
         if self.is_wal_left() {
             // The kernel drops the whole page of its cache that has this byte.
             ports.cache().invalidate(0, 1);

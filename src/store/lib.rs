@@ -12,7 +12,7 @@
 //! |---|---|
 //! | [`directory`] | [`Store`] has all databases of a node, and those that it has set aside for the operator. |
 //! | `database` | [`Database`] is one database, and owns the parts below. |
-//! | `location`, `ports` | Its name and directory, and what it needs from the mount and the Raft log ([`Ports`]) |
+//! | `location`, `ports` | Its name and directory, and what it needs from the mount and the Raft log ([`DaemonServices`]) |
 //! | `file_handles`, `live_wal` | [`FileHandles`] opens its files, and [`LiveWal`] works on the wal-index. |
 //! | `history`, `state`, `metadata` | Its positions, in memory ([`History`]) and on disk |
 //! | `checksums`, `checksum_file` | The checksum of every page |
@@ -121,7 +121,7 @@ pub use lock_cache::{LockCache, LockCacheFiles, SharedTxids};
 pub use metadata::DatabaseMetadata;
 pub use own::{OwnConnection, OwnPages, OwnTransaction};
 pub use pending_frames::PendingFrames;
-pub use ports::Ports;
+pub use ports::DaemonServices;
 pub use read::point::CommittedPages;
 pub use read::reader::Readers;
 pub use read::scrub::Scrubber;

@@ -20,7 +20,7 @@ use super::error::{StoreError, io_at};
 use super::file_handles::FileHandles;
 use super::files::shm::ShmView;
 use super::location::Location;
-use super::ports::{APPLIER_LOCK_OWNER, Ports};
+use super::ports::{APPLIER_LOCK_OWNER, DaemonServices};
 use crate::files::shown_frames::PageRanges;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_logic::sqlite::index_header::READ_MARK_NOT_USED;
@@ -310,7 +310,7 @@ impl<'a> LiveWal<'a> {
 
     /// Empties the WAL before the file is changed in place. Otherwise readers would see the WAL's
     /// frames instead of the new pages.
-    pub(crate) fn empty(&self, ports: &Ports) -> Result<(), StoreError> {
+    pub(crate) fn empty(&self, ports: &DaemonServices) -> Result<(), StoreError> {
         let view = self.view()?;
         let live = self.live_header(&view)?;
         if live.max_frame == 0 || self.try_restart(&view, &live, ports)? {
@@ -327,7 +327,7 @@ impl<'a> LiveWal<'a> {
         &self,
         view: &ShmView,
         live: &IndexHeader,
-        ports: &Ports,
+        ports: &DaemonServices,
     ) -> Result<bool, StoreError> {
         if !self.is_backfilled(view, live)? {
             return Ok(false);

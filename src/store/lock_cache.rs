@@ -67,11 +67,12 @@ impl LockCache {
 
     /// Whether the program has taken the write lock from the cache since [`Self::clear_writes_again`]. The daemon gets no
     /// request for that, so only this flag tells it that the program's next write belongs to a new transaction.
+    // RENAME writes_again -> has_retaken_write_lock
     pub fn writes_again(&self) -> bool {
         self.view.load(0, WRITES_AGAIN) != 0
     }
 
-    /// Clears the flag of [`Self::writes_again`], once the daemon has noticed the new transaction.
+    /// Clears the flag of [`Self::has_retaken_write_lock`], once the daemon has noticed the new transaction.
     pub fn clear_writes_again(&self) {
         self.view.store(0, WRITES_AGAIN, 0);
     }

@@ -4,7 +4,7 @@
 //! *group* of queuing writers that share one log entry, it is written first. The frames of these commits are the WAL's
 //! *tail*. They follow `base_frame`, the last committed frame, and end at a *tip* ([`WalTip`]).
 //!
-//! The code that replicates them collects them for a log entry with [`PendingFrames::between`]. If the Raft log refuses
+//! The code that replicates them collects them for a log entry with [`PendingFrames::latest_frames`]. If the Raft log refuses
 //! them, [`PendingFrames::set_aside`] saves a copy of the database for the operator in the directory `aside`, and
 //! [`PendingFrames::undo`] restores the committed pages. A group that was undone is called *withdrawn*. A tail is
 //! *overdue* if it has waited too long for a quorum to answer at all.
@@ -52,6 +52,7 @@ impl<'a> PendingFrames<'a> {
 
     /// Returns the last frame of each page after `base_frame` up to `tip`, which merges these commits into one
     /// transaction.
+    // RENAME between -> latest_frames
     pub fn between(&self, base_frame: u32, tip: WalTip) -> Result<Frames, StoreError> {
         let latest: Result<BTreeMap<_, _>, StoreError> = (base_frame + 1..=tip.frame)
             .map(|frame| Ok((self.wal.frame_page(&tip, frame)?, frame)))
@@ -106,7 +107,7 @@ impl<'a> PendingFrames<'a> {
     /// readers keep their snapshot, as they do beside any transaction. The caller holds the WAL write lock.
     pub fn undo(&self) -> Result<(), StoreError> {
         if let Some(VisibleTail { live, base_frame }) = self.visible_tail()? {
-            // If the tail is a group, its record keeps only the frames that readers can have seen.
+            // For a group, the caller has noted the frames with `History::withdraw_group`. Keep those that were visible.
             self.history.shorten_withdrawn_group(live.max_frame);
             let tip = self.append_committed(&live, base_frame)?;
             self.history.record_tail_undone(Some(tip));
@@ -146,11 +147,12 @@ impl<'a> PendingFrames<'a> {
         let appending = |error: io::Error| location.io_error("undoing commits", "wal", error);
         let files = self.handles.files()?;
         let view = self.wal.view()?;
-        let pages = self.history.pages();
+        let page_count = self.history.pages();
         // List the pages to restore. Page 1 is added below, and pages that the tail has added to the database need no
         // old content.
-        let mut numbers = self.wal.pages_in_frames(&view, base_frame + 1, live.max_frame)?;
-        numbers.retain(|pgno| (2..=pages).contains(pgno) && *pgno != lock_page(live.page_size));
+        let mut to_restore = self.wal.pages_in_frames(&view, base_frame + 1, live.max_frame)?;
+        to_restore
+            .retain(|pgno| (2..=page_count).contains(pgno) && *pgno != lock_page(live.page_size));
         let frames = FrameRange::up_to(view, base_frame);
         let committed = PageLocations::new(location, files.clone(), live.page_size, frames);
         let end = live.tip().ok_or_else(|| location.invalid("its tail has no frames"))?;
@@ -158,8 +160,8 @@ impl<'a> PendingFrames<'a> {
         let mut page = Vec::new();
         // Only the last frame is a commit frame, which has the database's size in place of 0. It is always page 1, so
         // that there is a frame even if the tail has only added pages.
-        let commit_frame = (1, pages);
-        for (pgno, commit) in numbers.into_iter().map(|pgno| (pgno, 0)).chain([commit_frame]) {
+        let commit_frame = (1, page_count);
+        for (pgno, commit) in to_restore.into_iter().map(|pgno| (pgno, 0)).chain([commit_frame]) {
             committed.read_page(pgno, &mut page)?;
             writer.frame(pgno, &page, commit).map_err(appending)?;
         }

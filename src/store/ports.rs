@@ -30,7 +30,7 @@ const FIRST_LOCK_OWNER: u64 = 1 << 32;
 
 /// The services that one database is connected to. Until they are set, every lock is granted, and invalidations and
 /// syncs do nothing.
-pub struct Ports {
+pub struct DaemonServices {
     location: Arc<Location>,
     mount: RwLock<MountPorts>,
     mark: RwLock<Arc<dyn CommittedMark>>,
@@ -42,7 +42,7 @@ struct MountPorts {
     cache: Arc<dyn KernelCache>,
 }
 
-impl Ports {
+impl DaemonServices {
     pub(crate) fn new(location: Arc<Location>) -> Self {
         let mount = MountPorts { locks: Arc::new(NoLocks), cache: Arc::new(NoKernelCache) };
         Self { location, mount: RwLock::new(mount), mark: RwLock::new(Arc::new(NoMark)) }
@@ -60,6 +60,7 @@ impl Ports {
 
     /// Syncs the committed mark of the Raft log, so that the database file never has a transaction that the next start
     /// would not replay. This blocks until the disk is done.
+    // RENAME sync_mark -> sync_committed_mark
     pub fn sync_mark(&self) -> Result<(), StoreError> {
         let mark = self.mark.read().clone();
         mark.sync().map_err(|e| {
@@ -67,9 +68,9 @@ impl Ports {
         })
     }
 
-    /// Like [`Self::sync_mark`], but does nothing if the mark covers this entry already. That saves
+    /// Like [`Self::sync_committed_mark`], but does nothing if the mark covers this entry already. That saves
     /// a sync per entry while the Raft log is replayed.
-    pub(crate) fn sync_mark_up_to(&self, entry: EntryId) -> Result<(), StoreError> {
+    pub(crate) fn sync_committed_mark_up_to(&self, entry: EntryId) -> Result<(), StoreError> {
         let mark = self.mark.read().clone();
         if mark.covers(entry.index) { Ok(()) } else { self.sync_mark() }
     }
@@ -83,7 +84,7 @@ impl Ports {
     }
 }
 
-/// Grants every lock. It is used until [`Ports::connect`] is called, before any application can open the database.
+/// Grants every lock. It is used until [`DaemonServices::connect`] is called, before any application can open the database.
 struct NoLocks;
 
 impl DaemonLocks for NoLocks {
@@ -139,17 +140,17 @@ mod tests {
         }
     }
 
-    fn ports() -> Ports {
+    fn ports() -> DaemonServices {
         let location = Location::new(DatabaseName::new("app.db").unwrap(), Path::new("/dbs/1"));
-        let ports = Ports::new(Arc::new(location));
+        let ports = DaemonServices::new(Arc::new(location));
         ports.use_mark(Arc::new(StuckMark));
         ports
     }
 
     #[test]
     fn the_mark_is_synced_only_for_entries_that_it_does_not_cover() {
-        ports().sync_mark_up_to(entry(5)).unwrap();
-        ports().sync_mark_up_to(entry(6)).unwrap_err();
+        ports().sync_committed_mark_up_to(entry(5)).unwrap();
+        ports().sync_committed_mark_up_to(entry(6)).unwrap_err();
     }
 
     #[test]

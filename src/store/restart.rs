@@ -77,7 +77,7 @@ impl RestartState {
     }
 
     /// Returns where the WAL ends according to SQLite and according to the daemon, which differ while a writer is in the
-    /// middle of its commit.
+    /// middle of its commit. A resuming daemon learns from this how far such a writer has got.
     ///
     /// The first result is the header of the wal-index. The second is the newest commit that the daemon knows, as its
     /// last frame and the number of its first frame, or `None` if that commit has no frames in the WAL.

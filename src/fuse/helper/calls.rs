@@ -1,11 +1,12 @@
 //! The system calls that may wait for the daemon's own FUSE mount, and how the daemon passes them to its *helper*.
 //!
 //! SIGKILL does not end a thread that waits for a FUSE request. If the daemon made such a call itself and was killed,
-//! it would wait for ever for its own dead workers. So a child process, the helper, makes each [`Call`], and the daemon
+//! it would wait for ever for its own dead workers. So a child process, the helper, makes each [`HelperCall`], and the daemon
 //! waits only for a pipe. [`Helper`] is the daemon's side, and [`receive`] is the helper's.
 //!
-//! Each [`HelperCommand`] is one packet on the helper's standard input, a `SOCK_SEQPACKET` socket, with descriptors
-//! attached. For a call, the first descriptor is the pipe for the resulting errno. The descriptors of `/dev/fuse`
+//! Each [`HelperCommand`] is one packet on the helper's standard input, a `SOCK_SEQPACKET` socket. It is an encoded
+//! `Option<Call>`, in which `None` asks the helper to watch the daemon, and has descriptors attached.
+//! For a call, the first descriptor is the pipe for the resulting errno. The descriptors of `/dev/fuse`
 //! follow only if the call needs them, because any copy of them keeps a dead mount alive.
 
 use std::ffi::OsString;
@@ -33,6 +34,7 @@ const DESCRIPTORS_MAX: usize = 16;
 
 /// A system call that may wait for a request to the mount.
 #[derive(Debug, Serialize, Deserialize)]
+// RENAME Call -> HelperCall
 pub(crate) enum Call {
     /// Sends these notifications to the kernel.
     Notify(Vec<Vec<u8>>),
@@ -41,9 +43,9 @@ pub(crate) enum Call {
     /// stat(2) for this path.
     Stat(OsString),
     /// statfs(2) for this path, on this core. Its only purpose is to cause a request in that core's `io_uring` queue,
-    /// because the answer makes the kernel deliver requests that it has held back there. The kernel never caches
-    /// statfs, and takes no lock for it.
-    Prod(OsString, usize),
+    /// because the answer makes the kernel deliver requests that found no free buffer there. The kernel never
+    /// caches statfs, and takes no lock for it.
+    Prod { path: OsString, core: usize },
 }
 
 impl Call {
@@ -65,7 +67,7 @@ impl Call {
                 Ok(())
             }
             Self::Stat(path) => fs::metadata(path).map(drop),
-            Self::Prod(path, core) => {
+            Self::Prod { path, core } => {
                 pin_to_core(*core)?;
                 Ok(rustix::fs::statfs(path.as_os_str()).map(drop)?)
             }
@@ -126,7 +128,7 @@ impl Helper {
     }
 
     /// Asks the helper to watch this process, and to fail all requests of the mount once this process is dying. That
-    /// frees a thread that waits for the mount in a page fault, which the helper cannot take over.
+    /// frees a thread that waits for the mount in a page fault, which cannot be delegated like a system call.
     pub fn watch(&self, devices: &[Device]) -> io::Result<()> {
         self.send(None, File::open("/proc/self/stat")?.as_fd(), devices)
     }

@@ -5,8 +5,9 @@
 //! place. [`Buffers`] owns the memory of all slots, and hands each [`Slot`] to the thread of one queue.
 //!
 //! ```text
-//! | kernel's header | our own fields | ... | payload (up to max_write) | spare room |
-//! 0                 512                    PAYLOAD_AT
+//! | kernel's header                 | our own fields | room for a copy of   | payload           | spare room |
+//! | in_header, arguments, commit_id |                | in_header, arguments | (up to max_write) |            |
+//! 0                                 512                                     PAYLOAD_AT
 //! ```
 //!
 //! A mount outlives its daemon, and the kernel remembers a slot by its address in whichever process answers. So the
@@ -49,8 +50,9 @@ const ADDRESS: usize = 1 << 37;
 /// The number of slots, and so of requests that can wait for their answers at once, for example for a lock.
 const SLOTS_MAX: usize = 16_384;
 
-/// The part of a slot before its payload. It is one page.
-const PAYLOAD_AT: usize = 4096;
+const PAGE_BYTES: usize = 4096;
+/// The offset of the payload in a slot.
+const PAYLOAD_AT: usize = PAGE_BYTES;
 /// The size of the kernel's `struct fuse_uring_req_header`, with which a slot begins.
 const KERNEL_HEADER_BYTES: usize = 288;
 
@@ -189,7 +191,7 @@ impl<'a> Slot<'a> {
     fn new(buffers: &'a Buffers, number: usize, queue: usize) -> Self {
         let mut slot = Self { number, buffers };
         // Write one byte of each page, without changing it.
-        for byte in slot.bytes()[..PREFAULTED_BYTES].iter_mut().step_by(PAYLOAD_AT) {
+        for byte in slot.bytes()[..PREFAULTED_BYTES].iter_mut().step_by(PAGE_BYTES) {
             // SAFETY: the pointer comes from a reference.
             unsafe { std::ptr::write_volatile(byte, *byte) };
         }
@@ -236,7 +238,7 @@ impl<'a> Slot<'a> {
         u64::from_ne_bytes(self.field(COMMIT_ID_AT))
     }
 
-    /// Whether [`Self::store_answer`] has completed for the last request.
+    /// Whether [`Self::store_answer`] has completed for the last request. Also true if the slot never had one.
     pub fn has_answer(&mut self) -> bool {
         self.request_id() == u64::from_ne_bytes(self.field(ANSWERED_ID_AT))
     }

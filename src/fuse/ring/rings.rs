@@ -32,7 +32,8 @@ pub(crate) struct Answer {
 #[derive(Debug)]
 pub(super) struct Mailbox {
     pub answers: Mutex<Vec<Answer>>,
-    /// The thread waits in the kernel, or is about to.
+    /// The thread waits in the kernel, or is about to. It sets this before it takes `answers` and sleeps, so that
+    /// whoever adds a later answer sees the flag and wakes it.
     pub is_asleep: AtomicBool,
     /// The eventfd that wakes the thread.
     pub wake: OwnedFd,
@@ -68,7 +69,7 @@ pub(crate) struct Rings {
     pings: AtomicU64,
     is_stopped: AtomicBool,
     /// An eventfd that becomes readable when the threads have to end. The thread that reads `/dev/fuse` polls it.
-    stop: OwnedFd,
+    stop_fd: OwnedFd,
 }
 
 impl Rings {
@@ -85,17 +86,17 @@ impl Rings {
     }
 
     fn with_buffers(buffers: Buffers) -> io::Result<Self> {
-        // The kernel delivers requests that found no free slot only after another one is answered in the same queue. So
-        // a queue's thread sometimes causes a request itself, and for that the daemon must be able to run on its core.
+        // A request goes to the queue of its caller's core, and the daemon must be able to cause one in each queue
+        // (see `backlog.rs`).
         check_can_pin_to_each_core()?;
-        let queues = possible_cores()?;
+        let cores = possible_cores()?;
         Ok(Self {
             buffers,
-            mailboxes: queues.iter().map(|_| Mailbox::new()).collect::<Result<_, _>>()?,
-            urings: Mutex::new(queues.iter().map(|_| Uring::new()).collect::<Result<_, _>>()?),
+            mailboxes: cores.iter().map(|_| Mailbox::new()).collect::<Result<_, _>>()?,
+            urings: Mutex::new(cores.iter().map(|_| Uring::new()).collect::<Result<_, _>>()?),
             pings: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
-            stop: eventfd(0, EventfdFlags::CLOEXEC)?,
+            stop_fd: eventfd(0, EventfdFlags::CLOEXEC)?,
         })
     }
 
@@ -143,7 +144,7 @@ impl Rings {
     /// Makes all threads of the connection end.
     pub fn stop(&self) {
         self.is_stopped.store(true, Ordering::SeqCst);
-        let _ = rustix::io::write(&self.stop, &1_u64.to_ne_bytes());
+        let _ = rustix::io::write(&self.stop_fd, &1_u64.to_ne_bytes());
         self.mailboxes.iter().for_each(Mailbox::wake);
     }
 
@@ -153,7 +154,7 @@ impl Rings {
 
     /// A descriptor that becomes readable after [`Self::stop`].
     pub fn stop_signal(&self) -> BorrowedFd<'_> {
-        self.stop.as_fd()
+        self.stop_fd.as_fd()
     }
 }
 

@@ -7,7 +7,9 @@
 //! LiteFS's requests have no timeout of their own, and one that hangs would leave a primary writable for ever. So every
 //! request is answered within [`timing::answer`], whatever the Raft group does. In doubt, the answer is the one that
 //! cannot lead to two primaries: a lease is granted only when the log has granted it, and a session that no quorum has
-//! confirmed for too long has ended.
+//! confirmed for too long has ended (`renewal_reply` in `lease/holding.rs`).
+//!
+//! `state.lease()` is the replicated lease, and `self.local_lease` is what this daemon remembers of its own sessions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -136,8 +138,7 @@ impl Litefs {
         // LiteFS was told that this session has ended, but the log still names it as the holder. It must not be revived.
         let is_ending = self.lease.confirmation.lock().has_ended(&session)
             && lease.holder().is_some_and(is_this_session);
-        // The cluster's data must belong to LiteFS, and this node must be a voting candidate that is not shutting down.
-        let may_write = self.is_cluster_engine() && self.is_eligible() && !self.is_retiring();
+        let may_write = self.cluster_admits_litefs() && self.is_eligible() && !self.is_retiring();
         if is_ending || !may_write || !lease.is_free_for(self.node_id, &session) {
             return Reply::Refused;
         }
@@ -145,23 +146,22 @@ impl Litefs {
             // LiteFS asks again for a lease that it has. Nothing changes in the log.
             return Reply::Done;
         }
-        let requested = session.clone();
         let requested_at = Instant::now();
         // If the proposal times out, LiteFS is refused, but the log may still grant the lease later. The session then stays
         // in this set, so that `release` knows that it has to end that lease.
-        self.lease.requested.lock().insert(requested.clone());
+        self.lease.requested.lock().insert(session.clone());
         let ttl_ms = u64::try_from(self.settings.ttl.as_millis()).unwrap_or(u64::MAX);
         let node = self.node_id;
         let now_ms = unix_ms();
-        let change = LeaseChange::Acquire { node, session, ttl_ms, now_ms };
+        let change = LeaseChange::Acquire { node, session: session.clone(), ttl_ms, now_ms };
         match self.propose(change, within).await {
             Ok(Ok(())) => {
                 // The grant counts as the first confirmation by a quorum. Renewals are judged by its age.
-                self.lease.confirmation.lock().grant(&requested, requested_at);
+                self.lease.confirmation.lock().grant(&session, requested_at);
                 Reply::Done
             }
             Ok(Err(_)) => {
-                self.lease.requested.lock().remove(&requested);
+                self.lease.requested.lock().remove(&session);
                 Reply::Refused
             }
             Err(error) => {

@@ -6,7 +6,7 @@
 //! LiteFS keeps each database in `dbs/<name>/`, with one *LTX file* (the changed pages) for each transaction. The last
 //! LTX file states the database's *position*: its transaction id, and the checksum that its pages must have. A LiteFS
 //! that was killed may leave a database that differs from that. LiteFS repairs it when it starts again, and until then
-//! it is refused here.
+//! it is refused here, unless the difference is only further transactions in its WAL.
 
 use std::fs::File;
 use std::io::BufWriter;

@@ -1,7 +1,7 @@
 //! Reads the metadata in LiteFS's data directory: the positions and sizes of its databases, and the id of its cluster.
 //!
 //! The daemon calls this for what LiteFS's HTTP API does not report, and when LiteFS does not answer. Reading is safe
-//! while LiteFS runs.
+//! while LiteFS runs. The only write is [`write_litefs_cluster_id`].
 //!
 //! For each transaction, LiteFS writes an *LTX file* with the changed pages, `dbs/<name>/ltx/<min>-<max>.ltx`. The name
 //! has the first and the last transaction id in the file, as 16 hexadecimal digits each. The header and the trailer
@@ -78,12 +78,12 @@ pub fn litefs_checksum_at(directory: &Path, database: &str, txid: Txid) -> Optio
         let path = entry.path();
         let Some((min, max)) = txids(&path) else { continue };
         if max == txid.0 {
-            return read_ends(&path).ok().map(|ends| ends.position.checksum);
+            return read_summary(&path).ok().map(|ends| ends.position.checksum);
         }
         // The file of the next transaction names the checksum before it. A snapshot, which begins
         // at transaction 1, names none.
         if min > 1 && min == txid.0 + 1 {
-            return read_ends(&path).ok().map(|ends| ends.base);
+            return read_summary(&path).ok().map(|ends| ends.base);
         }
     }
     None
@@ -104,7 +104,7 @@ pub fn last_ltx(directory: &Path) -> Result<Option<FileSummary>, SqliteFileError
         }
     }
     let Some((max, path)) = last else { return Ok(None) };
-    let ends = read_ends(&path)?;
+    let ends = read_summary(&path)?;
     if ends.position.txid.0 != max {
         let why = "its header names other transactions than its file name".to_owned();
         return Err(SqliteFileError::Damaged { path, why });
@@ -127,7 +127,7 @@ pub fn txids(path: &Path) -> Option<(u64, u64)> {
 }
 
 /// Reads the header and the trailer of an LTX file.
-pub fn read_ends(path: &Path) -> Result<FileSummary, SqliteFileError> {
+pub fn read_summary(path: &Path) -> Result<FileSummary, SqliteFileError> {
     let mut file = File::open(path).map_err(SqliteFileError::io("open", path))?;
     let mut head = [0; Header::SIZE];
     let mut tail = [0; Trailer::SIZE];
@@ -190,7 +190,7 @@ mod tests {
                 fs::read_dir(&ltx).unwrap().map(|entry| entry.unwrap().path()).collect();
             files.sort();
             for pair in files.windows(2) {
-                let ends = pair.iter().map(|path| read_ends(path).unwrap()).collect::<Vec<_>>();
+                let ends = pair.iter().map(|path| read_summary(path).unwrap()).collect::<Vec<_>>();
                 assert_eq!(ends[0].position.checksum, ends[1].base, "{pair:?}");
             }
         }

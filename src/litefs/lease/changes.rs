@@ -81,13 +81,13 @@ impl Litefs {
     }
 
     /// Proposes a change of the lease to the Raft log. This node must be the leader. The results are as for
-    /// [`Self::propose`].
+    /// [`Self::propose`], except that a cluster of the other engine is reported as an error too.
     pub(crate) async fn propose_here(
         &self,
         change: LeaseChange,
     ) -> Result<Result<(), Refused>, LeaseError> {
         // A cluster whose data belongs to the built-in engine must never have a LiteFS primary.
-        if !self.is_cluster_engine() {
+        if !self.cluster_admits_litefs() {
             return Err(Refused::OtherEngine.into());
         }
         // Only a voter may take the lease. A node that was just demoted to a learner may not know that yet.
@@ -96,6 +96,7 @@ impl Litefs {
         {
             return Ok(Err(Refused::NotChosen));
         }
+        // This appends any change of the cluster's state to the log, and waits for its result.
         Ok(self.raft.change_registry(Change::Lease(change)).await?)
     }
 

@@ -36,7 +36,7 @@ impl Litefs {
     /// Answers LiteFS's request to renew a session. `within` limits the wait for the Raft leader.
     pub(crate) async fn renewal_reply(&self, session: &str, within: Duration) -> Reply {
         // The cluster's data belongs to the built-in engine, so LiteFS must not write.
-        if !self.is_cluster_engine() {
+        if !self.cluster_admits_litefs() {
             return self.mark_session_ended(session);
         }
         let max_age = timing::confirmed(self.settings.ttl);
@@ -135,7 +135,7 @@ impl Litefs {
                 }
             }
         }
-        timing::renew_each(self.settings.ttl)
+        timing::renewal_interval(self.settings.ttl)
     }
 }
 

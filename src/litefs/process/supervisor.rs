@@ -24,6 +24,7 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, interval, sleep, timeout};
 
+use super::health::{is_mounted, watch_health};
 use super::output::explain_exit_code;
 use super::output::log_output;
 use super::program::{ProgramError, find};
@@ -34,17 +35,10 @@ use crate::node::{Litefs, PreparedMountPoint};
 use crate::positions::LitefsStatus;
 use crate::{sockets, timing};
 use litefs_py_base::clock::unix_seconds;
-use litefs_py_base::{Backoff, DatabaseName, Position, durable, procfs};
+use litefs_py_base::{Backoff, DatabaseName, Position, durable};
 use litefs_py_logic::cluster::SessionEnd;
 use litefs_py_supervision::exit_code;
 
-/// The interval between requests for LiteFS's status.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The shorter interval for a while after each new Raft log entry, because LiteFS's role is then about to change.
-const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const CHANGE_POLL_DURATION: Duration = Duration::from_secs(1);
-/// How long LiteFS may take to report its status. This is longer than any harmless pause of the machine.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first and the longest delay before LiteFS is started again.
 const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 /// If LiteFS ran at least this long, it is started again at once.
@@ -57,8 +51,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the primary may take to report its positions.
 const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long after its first answer LiteFS must have mounted its file system.
-const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Environment variables that LiteFS does not inherit: they would change how it finds Consul, or
 /// where it believes to run.
@@ -168,8 +160,7 @@ impl Litefs {
             let positions = std::mem::take(&mut status.positions);
             *status = LitefsStatus { positions, ..LitefsStatus::default() };
         }
-        // Close the daemon's own open files on the dead mount.
-        self.update_wal_indexes().await;
+        self.open_or_close_shm_files().await;
         // The outputs are closed only when both the watchdog and LiteFS are gone.
         let code = match (status, outputs_closed) {
             (Ok(Ok(status)), Ok(_)) => exit_code(status),
@@ -225,6 +216,7 @@ impl Litefs {
     }
 
     /// Recovers the commits that SQLite had acknowledged, but that LiteFS had not recorded when it exited.
+    /// No comparison with a new primary (`crate::attachment`) runs meanwhile, or before the first call has ended.
     async fn finish_commits(&self) {
         let mut is_recovered = self.attachment.is_recovered.lock().await;
         let directory = self.settings.directory.clone();
@@ -347,7 +339,7 @@ impl Litefs {
         let may_stop = async {
             self.tasks.stopping.cancelled().await;
             // This closes the `-shm` files that the daemon keeps open, which would keep LiteFS from unmounting.
-            self.update_wal_indexes().await;
+            self.open_or_close_shm_files().await;
         };
         tokio::pin!(may_stop);
         // When `TERMINATE` was sent. The health check ends then, because a LiteFS that is stopping may not answer.
@@ -376,98 +368,5 @@ impl Litefs {
                 }
             }
         }
-    }
-}
-
-/// Polls LiteFS, and caches its status, its lag and whether it has mounted. Returns only when LiteFS has to be killed,
-/// with the reason. `mount_point` is held until the mount exists.
-async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMountPoint) -> String {
-    let mut mount_point = Some(mount_point);
-    let mut last_answer: Option<Instant> = None;
-    let mut first_answer: Option<Instant> = None;
-    let mut lag_read: Option<Instant> = None;
-    let mut applied = litefs.raft.applied();
-    let mut log_changed = Instant::now();
-    loop {
-        match litefs.client.status(STATUS_TIMEOUT).await {
-            Ok(status) => {
-                last_answer = Some(Instant::now());
-                let first_answer = *first_answer.get_or_insert_with(Instant::now);
-                *litefs.process.failure.lock() = None;
-                *litefs.process.status.lock() = status;
-                // Read the kernel's mount table, because a request to the mount itself hangs if LiteFS does.
-                let mount = litefs.settings.mount.clone();
-                let mounted = tokio::task::spawn_blocking(move || is_mounted(&mount));
-                let mounted = mounted.await.unwrap_or(true);
-                // Once the mount exists, the prepared mount point is dropped. That may change its mode, so it can block.
-                if let Some(mount_point) = mount_point.take_if(|_| mounted) {
-                    let _ = tokio::task::spawn_blocking(move || drop(mount_point)).await;
-                }
-                *litefs.process.is_mounted.lock() = mounted;
-                if !mounted && first_answer.elapsed() > MOUNT_TIMEOUT {
-                    return "something has removed its mount".to_owned();
-                }
-                // A crash in a cluster's first election can leave no node with LiteFS's id for the cluster, and then none
-                // can become primary. True means that this call has written the id from the Raft log to LiteFS's directory.
-                // LiteFS reads it only at its start, so it has to be restarted.
-                match litefs.restore_cluster_id().await {
-                    Ok(false) => {}
-                    Ok(true) => {
-                        return "no node had the cluster id, so it starts again with it".to_owned();
-                    }
-                    Err(error) => return format!("cannot store the cluster id for it: {error}"),
-                }
-                // Keep the `-shm` files open or closed, as the node's role now requires.
-                litefs.update_wal_indexes().await;
-                // The lag needs a request of its own, so it is read less often than the status.
-                if lag_read.is_none_or(|at| at.elapsed() > STATUS_TIMEOUT) {
-                    lag_read = Some(Instant::now());
-                    if let Ok(lag) = litefs.client.lag(STATUS_TIMEOUT).await {
-                        *litefs.process.lag.lock() = Some((lag, std::time::Instant::now()));
-                    }
-                }
-            }
-            Err(error) => {
-                // A LiteFS that has never answered is still starting, and is not killed however long that takes.
-                let is_primary = litefs.process.status.lock().primary;
-                let silence_max = timing::silent_litefs(litefs.settings.ttl, is_primary);
-                if let Some(at) = last_answer
-                    && at.elapsed() > silence_max
-                {
-                    return format!("it has not answered for {silence_max:?}: {error}");
-                }
-            }
-        }
-        let pause = if log_changed.elapsed() < CHANGE_POLL_DURATION {
-            CHANGE_POLL_INTERVAL
-        } else {
-            POLL_INTERVAL
-        };
-        tokio::select! {
-            // With this engine, every log entry is about the lease, so poll faster for a while.
-            changed = applied.changed(), if pause == POLL_INTERVAL => match changed {
-                Ok(()) => log_changed = Instant::now(),
-                Err(_) => return "the node is stopping".to_owned(),
-            },
-            () = sleep(pause) => {}
-        }
-    }
-}
-
-/// Whether a FUSE file system is mounted there, by the kernel's table.
-fn is_mounted(path: &Path) -> bool {
-    let table = procfs::mounts().unwrap_or_default();
-    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    table.iter().any(|mount| mount.point == path && mount.kind.starts_with("fuse"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn another_file_system_is_not_taken_for_litefs() {
-        assert!(!is_mounted(Path::new("/proc")));
-        assert!(!is_mounted(Path::new("/proc/self")));
     }
 }

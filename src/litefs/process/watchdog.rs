@@ -4,7 +4,7 @@
 //! is paused they hang, and LiteFS stays writable, although the other nodes choose a new primary in the meantime. The
 //! watchdog prevents that, so that there are never two primaries.
 //!
-//! The daemon starts it as `litefs-py litefs-guard`, which calls [`run_guard`]. (Messages call it LiteFS's guard. It is
+//! The daemon starts it as `litefs-py litefs-guard`, which calls [`run_watchdog`]. (Messages call it LiteFS's guard. It is
 //! unrelated to the guards of applications.) The daemon then writes to its standard input: [`ALIVE`] every
 //! [`HEARTBEAT_INTERVAL`], and [`TERMINATE`] or [`KILL`] to stop LiteFS. If the input ends or is silent for too long,
 //! the watchdog kills LiteFS. If the watchdog itself is killed, the kernel kills LiteFS.
@@ -33,16 +33,18 @@ pub const TERMINATE: u8 = b'T';
 pub const KILL: u8 = b'K';
 
 /// The watchdog's exit code when it has killed LiteFS because the daemon was silent or gone. `timeout(1)` uses the same.
+// RENAME SILENT -> EXIT_DAEMON_SILENT
 pub const SILENT: i32 = 124;
 
 /// Runs `command`, and kills it if standard input ends or has no byte for the time `silence`. Returns the command's exit
-/// code, 128 plus the number of the signal that ended it, or [`SILENT`]. While the command runs, `pid_file` has its
+/// code, 128 plus the number of the signal that ended it, or [`EXIT_DAEMON_SILENT`]. While the command runs, `pid_file` has its
 /// [`identity`].
 ///
 /// Call this on the main thread: the kernel kills the command when the thread that started it ends.
 ///
 /// # Errors
 /// The command could not be started or watched.
+// RENAME run_guard -> run_watchdog
 pub fn run_guard(command: &[OsString], pid_file: &Path, silence: Duration) -> io::Result<i32> {
     let mut child = child_command(command)?.stdin(Stdio::null()).spawn()?;
     let watched = watch(&mut child, pid_file, silence);

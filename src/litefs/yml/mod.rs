@@ -1,9 +1,9 @@
 //! Converts LiteFS's `litefs.yml` into a configuration of litefs-py with `engine: litefs`, in which the daemon runs
 //! LiteFS and replaces Consul. `litefs-py config import-litefs` calls [`import_config`].
 //!
-//! A setting keeps its meaning, or the file is refused with the reason. Only what concerns timing or LiteFS's own log
-//! is dropped, with a note for the user. A timeout that the file leaves out gets the default of litefs-py, not that of
-//! LiteFS.
+//! A setting keeps its meaning, or the file is refused with the reason. Settings that the daemon replaces, such as
+//! timing, LiteFS's own log and the address of Consul, are dropped with a note for the user. A timeout that the file
+//! leaves out gets the default of litefs-py, not that of LiteFS.
 //!
 //! `text` expands environment variables as LiteFS does, and `file` has the schema. [`Conversion`] has one method for each
 //! section, and collects all notes and errors, so that the user sees them at once.

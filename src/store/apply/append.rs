@@ -30,24 +30,20 @@ use crate::history::{History, LtxKind};
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
-use crate::ports::Ports;
+use crate::ports::DaemonServices;
 use litefs_py_base::{EntryId, Incarnation, JournalMode, Position};
-use litefs_py_logic::ltx::Decoder;
+use litefs_py_logic::ltx::{Decoder, Header};
 use litefs_py_logic::sqlite::{IndexHeader, WalHeader, wal_index};
 
 /// Appends to the WAL of one database. The caller holds the WAL write lock, so that no local writer appends meanwhile.
 pub struct Appender<'a> {
-    /// The database's name and directory, for errors.
     location: &'a Location,
     wal: LiveWal<'a>,
-    /// The database's open files.
     handles: &'a FileHandles,
-    /// The database's connections to the rest of the daemon, such as its locks. A restart of the WAL needs them.
-    ports: &'a Ports,
+    ports: &'a DaemonServices,
     /// The database's position, and the checksum of each of its pages.
     history: &'a History,
-    /// Says in which journal mode the programs of this node use the database.
-    choice: &'a JournalChoice,
+    journal_choice: &'a JournalChoice,
     checkpoints: &'a Checkpoints,
 }
 
@@ -74,7 +70,7 @@ impl<'a> Appender<'a> {
             handles: database.handles(),
             ports: database.ports(),
             history: database.history(),
-            choice: database.journal_choice(),
+            journal_choice: database.journal_choice(),
             checkpoints: database.checkpoints(),
         }
     }
@@ -90,34 +86,20 @@ impl<'a> Appender<'a> {
     ) -> Result<Position, StoreError> {
         let decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
         let snapshot_of = None;
-        self.append_as(decoder, entry, snapshot_of, may_restart)
+        self.append_source(decoder, entry, snapshot_of, may_restart)
     }
 
     /// Appends the pages of `source` as one transaction. If they are a snapshot, `snapshot_of` is the incarnation of
     /// its database, which tells that database from earlier ones with the same name.
-    pub(crate) fn append_as(
+    pub(crate) fn append_source(
         &self,
         mut source: impl PageSource,
         entry: EntryId,
         snapshot_of: Option<Incarnation>,
         may_restart: bool,
     ) -> Result<Position, StoreError> {
-        // Check that the pages follow the present position, and that they can go into the WAL. Where they cannot, the
-        // caller has to write them into the database file, which the errors call "in place".
         let header = source.header();
-        let kind = if snapshot_of.is_some() { LtxKind::Snapshot } else { LtxKind::Transaction };
-        self.history.check_header(&header, kind)?;
-        if self.history.state().recovering {
-            let reason = "the log is being replayed: apply the transaction in place";
-            return Err(self.location.invalid(reason));
-        }
-        if self.choice.journal_mode()? != JournalMode::Wal {
-            let reason = "it is not in WAL mode: apply the transaction in place";
-            return Err(self.location.invalid(reason));
-        }
-        if header.page_size != self.history.page_size() {
-            return Err(self.location.invalid("in WAL mode a page size cannot change"));
-        }
+        self.check_appendable(&header, snapshot_of.is_some())?;
 
         // Find the end of the WAL. The wal-index has two copies of its header, which differ if a writer died between
         // them.
@@ -128,40 +110,9 @@ impl<'a> Appender<'a> {
         let mut writer =
             self.wal_writer(&files.wal, &view, &index_header, header.page_size, may_restart)?;
 
-        // Step 1: write the frames. `changes` collects the checksums of the written pages. `header.commit` is the size
-        // of the database in pages after the transaction.
-        //
-        // A transaction can grow the database without containing each new page. Those `gaps` are written as zeros, or a
-        // reader could see old bytes there.
-        let mut gaps = ZeroPages::new(&header, self.history.pages());
-        let mut changes = PageChanges::new(header.page_size, header.commit);
-        let mut held: Option<HeldPage> = None;
-        let mut page = Vec::new();
-        while let Some(pgno) =
-            source.next_page(&mut page).map_err(|e| self.location.ltx_error(e))?
-        {
-            // Of a snapshot, only the pages that differ from the present ones are written.
-            if snapshot_of.is_some() && self.history.has_page(header.page_size, pgno, &page) {
-                continue;
-            }
-            while let Some(gap) = gaps.before(pgno) {
-                let previous = held.replace(HeldPage::zeros(gap, header.page_size));
-                self.write_frame(&mut writer, &mut changes, previous, NO_COMMIT)?;
-            }
-            // Write the previous page, and hold this one. The next page is read into the previous one's buffer.
-            let spare_buffer =
-                self.write_frame(&mut writer, &mut changes, held.take(), NO_COMMIT)?;
-            held = Some(HeldPage { pgno, bytes: mem::replace(&mut page, spare_buffer) });
-        }
-        while let Some(gap) = gaps.rest() {
-            let previous = held.replace(HeldPage::zeros(gap, header.page_size));
-            self.write_frame(&mut writer, &mut changes, previous, NO_COMMIT)?;
-        }
-        if held.is_none() {
-            return Err(self.location.invalid("a transaction has no pages"));
-        }
-        // The page that is still held is the last one, and becomes the commit frame.
-        self.write_frame(&mut writer, &mut changes, held, header.commit)?;
+        // Step 1: write the frames.
+        let changes =
+            self.write_frames(&mut writer, &mut source, &header, snapshot_of.is_some())?;
         let checksum = source.finish().map_err(|e| self.location.ltx_error(e))?;
 
         // Step 2: check that the pages lead to the checksum that they had on the other node. The result has the new
@@ -183,12 +134,70 @@ impl<'a> Appender<'a> {
             }
             None => None,
         };
-        // The first call enters the frames into the hash tables of the wal-index. The second advances the position, and
-        // writes the new wal-index header, from which on readers see the frames.
         wal_index::append(&view, first_frame, &page_numbers)
             .map_err(|e| self.location.index_error(e))?;
         self.history.publish_appended(&verified, entry, snapshot_of, &view, &index_header, tip)?;
         Ok(verified.position)
+    }
+
+    /// Checks that the pages follow the present position, and that they can go into the WAL. Where they cannot, the
+    /// caller has to write them into the database file, which the errors call "in place".
+    fn check_appendable(&self, header: &Header, is_snapshot: bool) -> Result<(), StoreError> {
+        let kind = if is_snapshot { LtxKind::Snapshot } else { LtxKind::Transaction };
+        self.history.check_header(header, kind)?;
+        if self.history.state().recovering {
+            let reason = "the log is being replayed: apply the transaction in place";
+            return Err(self.location.invalid(reason));
+        }
+        if self.journal_choice.journal_mode()? != JournalMode::Wal {
+            let reason = "it is not in WAL mode: apply the transaction in place";
+            return Err(self.location.invalid(reason));
+        }
+        if header.page_size != self.history.page_size() {
+            return Err(self.location.invalid("in WAL mode a page size cannot change"));
+        }
+        Ok(())
+    }
+
+    /// Passes the pages of `source` to `writer` as one transaction, and returns their checksums.
+    fn write_frames(
+        &self,
+        writer: &mut WalWriter<'_>,
+        source: &mut impl PageSource,
+        header: &Header,
+        is_snapshot: bool,
+    ) -> Result<PageChanges, StoreError> {
+        // A transaction can grow the database without containing each new page. Those `gaps` are written as zeros, or a
+        // reader could see old bytes there.
+        let mut gaps = ZeroPages::new(header, self.history.pages());
+        let mut changes = PageChanges::new(header.page_size, header.commit);
+        let mut held: Option<HeldPage> = None;
+        let mut page = Vec::new();
+        while let Some(pgno) =
+            source.next_page(&mut page).map_err(|e| self.location.ltx_error(e))?
+        {
+            // Of a snapshot, only the pages that differ from the present ones are written, and always page 1.
+            if is_snapshot && self.history.has_page(header.page_size, pgno, &page) {
+                continue;
+            }
+            while let Some(gap) = gaps.before(pgno) {
+                let previous = held.replace(HeldPage::zeros(gap, header.page_size));
+                self.write_frame(writer, &mut changes, previous, NO_COMMIT)?;
+            }
+            // Write the previous page, and hold this one. The next page is read into the previous one's buffer.
+            let spare_buffer = self.write_frame(writer, &mut changes, held.take(), NO_COMMIT)?;
+            held = Some(HeldPage { pgno, bytes: mem::replace(&mut page, spare_buffer) });
+        }
+        while let Some(gap) = gaps.rest() {
+            let previous = held.replace(HeldPage::zeros(gap, header.page_size));
+            self.write_frame(writer, &mut changes, previous, NO_COMMIT)?;
+        }
+        if held.is_none() {
+            return Err(self.location.invalid("a transaction has no pages"));
+        }
+        // The page that is still held is the last one, and becomes the commit frame, with the database's size.
+        self.write_frame(writer, &mut changes, held, header.commit)?;
+        Ok(changes)
     }
 
     /// Returns a writer that continues after the last committed frame of the WAL, according to `index_header`. With

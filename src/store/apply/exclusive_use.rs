@@ -3,8 +3,8 @@
 //! That is an application with `locking_mode=EXCLUSIVE`, or the last connection while it closes. If that mode is set
 //! before the first access, SQLite never uses the shared wal-index. It reads the WAL file once, and keeps an index in
 //! its own memory. The daemon still needs the shared one, to read the database and to apply other nodes' transactions
-//! later. So the code that serves the application's FUSE requests calls [`ExclusiveUse`] when the application commits,
-//! checkpoints, truncates the WAL or removes it.
+//! later. So the code that serves the application's FUSE requests calls [`ExclusiveUse::match_wal_to_index`] before the
+//! application reads the WAL, and an `on_` method when it commits, checkpoints, truncates the WAL or removes it.
 //!
 //! A *tip* ([`WalTip`]) is the end of a WAL: its last frame, with the salts and the running checksum there.
 
@@ -17,7 +17,7 @@ use crate::files::shm::ShmView;
 use crate::history::History;
 use crate::live_wal::{LiveWal, next_salts};
 use crate::location::Location;
-use crate::ports::Ports;
+use crate::ports::DaemonServices;
 use crate::read::point::{FrameRange, PageLocations};
 use litefs_py_logic::ltx::lock_page;
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, frame_offset};
@@ -30,7 +30,7 @@ pub struct ExclusiveUse<'a> {
     wal: LiveWal<'a>,
     handles: &'a FileHandles,
     /// The connection to the Raft log.
-    ports: &'a Ports,
+    ports: &'a DaemonServices,
     /// Knows the last committed transaction, and can add it to the wal-index (`publish_if_needed`).
     history: &'a History,
 }
@@ -64,28 +64,28 @@ impl<'a> ExclusiveUse<'a> {
     }
 
     /// Recomputes the checksums of the frames up to `last`, because SQLite stops reading the WAL at the first wrong one.
-    /// A writer that outgrew its cache leaves committed frames without a checksum if it is killed or uses an older
-    /// SQLite.
+    /// A writer that outgrew its cache rewrites frames, and fills in their checksums only after it has written the commit
+    /// frame. So committed frames can lack one, if that writer was killed or uses an older SQLite.
     fn repair_checksums(&self, last: WalTip) -> Result<(), StoreError> {
-        let wal = &self.handles.files()?.wal;
+        let wal_file = &self.handles.files()?.wal;
         let failed = |e| self.location.io_error("repairing frame checksums", "wal", e);
         let mut wal_header = [0; HEADER_SIZE];
-        wal.read_exact_at(&mut wal_header, 0).map_err(failed)?;
+        wal_file.read_exact_at(&mut wal_header, 0).map_err(failed)?;
         let mut tip =
             WalHeader::parse(&wal_header).map_err(|e| self.location.invalid(e.to_string()))?.tip();
         let mut frame_header = [0; FRAME_HEADER_SIZE];
         let mut page = vec![0; last.page_size as usize];
         for frame in 1..=last.frame {
             let offset = frame_offset(last.page_size, frame);
-            wal.read_exact_at(&mut frame_header, offset).map_err(failed)?;
-            wal.read_exact_at(&mut page, offset + FRAME_HEADER_SIZE as u64).map_err(failed)?;
+            wal_file.read_exact_at(&mut frame_header, offset).map_err(failed)?;
+            wal_file.read_exact_at(&mut page, offset + FRAME_HEADER_SIZE as u64).map_err(failed)?;
             let stored = FrameHeader::parse(&frame_header);
             // `append` writes nothing. It computes the header that this frame must have after `tip`.
             let Some((correct, next)) = tip.append(stored.page, stored.commit, &page) else {
                 break;
             };
             if correct != stored {
-                wal.write_all_at(&correct.encode(), offset).map_err(failed)?;
+                wal_file.write_all_at(&correct.encode(), offset).map_err(failed)?;
             }
             tip = next;
         }
@@ -100,6 +100,7 @@ impl<'a> ExclusiveUse<'a> {
     ///
     /// # Errors
     /// The wal-index cannot be written.
+    // RENAME index_for_application -> on_commit
     pub fn index_for_application(&self, tip: Option<WalTip>) -> Result<(), StoreError> {
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
@@ -118,6 +119,7 @@ impl<'a> ExclusiveUse<'a> {
     ///
     /// # Errors
     /// The wal-index cannot be written.
+    // RENAME mark_backfilled -> on_checkpoint
     pub fn mark_backfilled(&self) -> Result<(), StoreError> {
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
@@ -129,6 +131,7 @@ impl<'a> ExclusiveUse<'a> {
     ///
     /// # Errors
     /// The wal-index cannot be written.
+    // RENAME forget_frames -> on_truncate
     pub fn forget_frames(&self) -> Result<(), StoreError> {
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
@@ -140,6 +143,7 @@ impl<'a> ExclusiveUse<'a> {
     ///
     /// # Errors
     /// The file system reports an error. The WAL then stays in use.
+    // RENAME end_wal -> on_unlink
     pub fn end_wal(&self) -> Result<bool, StoreError> {
         self.history.publish_if_needed()?;
         let view = self.wal.view()?;
@@ -147,8 +151,7 @@ impl<'a> ExclusiveUse<'a> {
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
         let has_uncopied_frames = info.backfill < live.max_frame;
         if has_uncopied_frames {
-            // The committed mark is the entry up to which the next start replays the Raft log. Sync it first, so that
-            // the replay covers every page that is written below.
+            // The next start replays the Raft log up to this mark, which has to cover every page that is written below.
             self.ports.sync_mark()?;
             self.copy_frames(&view, &live, info.backfill + 1)?;
         }

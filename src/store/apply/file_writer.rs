@@ -15,8 +15,8 @@
 
 use std::os::unix::fs::FileExt;
 
-use super::install_snapshot::PinnedFile;
 use super::page_source::{PageSource, ZeroPages};
+use super::pinned_file::PinnedFile;
 use crate::Progress;
 use crate::checksums::{PageChanges, Preview};
 use crate::error::StoreError;
@@ -25,7 +25,7 @@ use crate::files::bytes::PeriodicSync;
 use crate::files::overlay::Overlay;
 use crate::history::History;
 use crate::location::Location;
-use crate::ports::Ports;
+use crate::ports::DaemonServices;
 use litefs_py_logic::ltx::Header;
 
 /// Writes to the file of one database. The caller holds the locks that keep readers away from the changed pages.
@@ -33,13 +33,17 @@ pub struct FileWriter<'a> {
     location: &'a Location,
     handles: &'a FileHandles,
     /// The connections to the kernel's cache and to the Raft log's committed mark.
-    ports: &'a Ports,
+    ports: &'a DaemonServices,
     /// The last committed transaction, with the checksum of every page.
     history: &'a History,
 }
 
 impl<'a> FileWriter<'a> {
-    pub(crate) fn new(handles: &'a FileHandles, ports: &'a Ports, history: &'a History) -> Self {
+    pub(crate) fn new(
+        handles: &'a FileHandles,
+        ports: &'a DaemonServices,
+        history: &'a History,
+    ) -> Self {
         Self { location: handles.location(), handles, ports, history }
     }
 
@@ -112,7 +116,9 @@ impl<'a> FileWriter<'a> {
     /// pages that the database file lacks: those that a reader kept in the WAL, or a snapshot that was being installed.
     pub(crate) fn apply_pinned(&self) -> Result<(), StoreError> {
         let metadata = self.history.metadata();
-        let Some(pinned) = PinnedFile::pinned(self.location, &metadata) else { return Ok(()) };
+        let Some(pinned) = PinnedFile::from_metadata(self.location, &metadata) else {
+            return Ok(());
+        };
         let mut pages = pinned.open(self.location)?;
         self.write_pages(&mut pages)?;
         pages.finish().map_err(|e| self.location.ltx_error(e))?;
@@ -121,6 +127,7 @@ impl<'a> FileWriter<'a> {
 
     /// At startup, writes the pages of `source` into the database file, sets its size, and updates the page checksums.
     /// The result has the database's new size and checksum, which is computed from the bytes and not taken from `source`.
+    // RENAME write_pages -> replay_pages
     pub(crate) fn write_pages(&self, source: &mut impl PageSource) -> Result<Preview, StoreError> {
         let header = source.header();
         let writing = |e| self.location.io_error("replaying the log", "database", e);
@@ -165,6 +172,7 @@ impl<'a> FileWriter<'a> {
     }
 
     /// Writes those pages of a snapshot that `changes` lists, and sets the size of the file.
+    // RENAME write_changed_pages -> install_snapshot_pages
     pub(crate) fn write_changed_pages(
         &self,
         snapshot: &PinnedFile,

@@ -8,8 +8,7 @@
 //! - The node is starting and replays the Raft log, in either journal mode. The pages go straight into the file, and
 //!   the checksum is verified once at the end of the recovery.
 //!
-//! *In place* means that no frame is appended to the WAL. Either case ends by telling the [`History`] of the new
-//! position (its `adopt` methods).
+//! Either case ends by recording the new position in the [`History`].
 
 use std::io::Read;
 
@@ -24,7 +23,7 @@ use crate::history::{History, LtxKind};
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
-use crate::ports::Ports;
+use crate::ports::DaemonServices;
 use litefs_py_base::{EntryId, Position};
 use litefs_py_logic::ltx::Decoder;
 
@@ -36,11 +35,11 @@ pub struct InPlaceApplier<'a> {
     writer: FileWriter<'a>,
     handles: &'a FileHandles,
     /// The connections to the daemon's lock table and to the Raft log.
-    ports: &'a Ports,
+    ports: &'a DaemonServices,
     /// The database's present position, with the checksum of every page.
     history: &'a History,
     /// Knows whether the programs of this node have left WAL mode.
-    choice: &'a JournalChoice,
+    journal_choice: &'a JournalChoice,
 }
 
 impl<'a> InPlaceApplier<'a> {
@@ -52,7 +51,7 @@ impl<'a> InPlaceApplier<'a> {
             handles: database.handles(),
             ports: database.ports(),
             history: database.history(),
-            choice: database.journal_choice(),
+            journal_choice: database.journal_choice(),
         }
     }
 
@@ -64,17 +63,16 @@ impl<'a> InPlaceApplier<'a> {
         entry: EntryId,
         progress: Progress<'_>,
     ) -> Result<Position, StoreError> {
-        // This opens the files if the database was idle.
         self.history.begin_use()?;
         if self.history.state().recovering {
             self.replay(ltx, entry)
         } else {
-            self.apply(ltx, entry, progress)
+            self.stage_and_apply(ltx, entry, progress)
         }
     }
 
     /// Applies a transaction to a database that applications may have open.
-    fn apply(
+    fn stage_and_apply(
         &self,
         ltx: impl Read,
         entry: EntryId,
@@ -83,7 +81,7 @@ impl<'a> InPlaceApplier<'a> {
         let mut decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
         let header = *decoder.header();
         self.history.check_header(&header, LtxKind::Transaction)?;
-        // Frames that stayed in the WAL would hide the new pages from readers.
+        // There can be frames if only this node uses a rollback journal. They would hide the new pages from readers.
         self.wal.empty(self.ports)?;
 
         // Stage the pages beside the file, so that nobody sees anything of a transaction that turns out to be wrong.
@@ -112,7 +110,7 @@ impl<'a> InPlaceApplier<'a> {
         overlay.truncate(main, &directory, end).map_err(staging)?;
 
         // The staged pages must lead to the checksum that the transaction had on the node that made it.
-        let preview = self.history.verify(
+        let verified = self.history.verify(
             &changes,
             &header,
             trailer.post_apply,
@@ -124,10 +122,10 @@ impl<'a> InPlaceApplier<'a> {
         self.writer.announce_file_size()?;
         self.writer.invalidate(&overlay);
         let snapshot_of = None;
-        self.history.record_file_write(&preview, entry, snapshot_of)?;
-        // Programs that have left WAL mode see a change counter that depends on the position, which has just moved.
-        self.choice.invalidate_header(self.ports);
-        Ok(preview.position)
+        self.history.record_file_write(&verified, entry, snapshot_of)?;
+        // For programs that have left WAL mode, the mount patches a change counter into the header, which has moved.
+        self.journal_choice.invalidate_header(self.ports);
+        Ok(verified.position)
     }
 
     /// Writes a replayed transaction straight into the file, because nobody reads it yet.
@@ -137,11 +135,11 @@ impl<'a> InPlaceApplier<'a> {
         self.history.check_header(&header, LtxKind::Transaction)?;
         // The next start replays the Raft log only up to its *committed mark*. The mark must include `entry` before
         // the pages are written, or a crash would leave the file ahead of the Raft log.
-        self.ports.sync_mark_up_to(entry)?;
-        let preview = self.writer.write_pages(&mut decoder)?;
+        self.ports.sync_committed_mark_up_to(entry)?;
+        let written = self.writer.write_pages(&mut decoder)?;
         let trailer = decoder.finish().map_err(|e| self.location.ltx_error(e))?;
         let position = Position { txid: header.max_txid, checksum: trailer.post_apply };
-        self.history.record_replayed(entry, position, preview.pages);
+        self.history.record_replayed(entry, position, written.pages);
         Ok(position)
     }
 }

@@ -10,28 +10,23 @@
 //! 3. The pages that differ are written: into the WAL if applications have the database open in WAL mode, otherwise
 //!    into the database file.
 
-use std::fs::File;
-use std::io::BufReader;
-use std::path::{Path, PathBuf};
-
 use super::append::Appender;
 use super::file_writer::FileWriter;
 use super::page_source::PageSource;
+use super::pinned_file::PinnedFile;
 use crate::checkpoint::Checkpoints;
 use crate::checksums::PageChanges;
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::file_handles::FileHandles;
 use crate::files::bytes::remove_if_there;
-use crate::files::page_file::{PageFile, PageFileReader};
+use crate::files::page_file::PageFile;
 use crate::history::{History, LtxKind};
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
-use crate::metadata::DatabaseMetadata;
-use crate::ports::Ports;
-use litefs_py_base::{Checksum, EntryId, Incarnation, Position, durable};
-use litefs_py_logic::ltx::{Decoder, Header, LtxError};
+use crate::ports::DaemonServices;
+use litefs_py_base::{EntryId, Incarnation, Position};
 
 /// Replaces the content of one database by a snapshot.
 pub struct SnapshotInstaller<'a> {
@@ -41,11 +36,11 @@ pub struct SnapshotInstaller<'a> {
     appender: Appender<'a>,
     handles: &'a FileHandles,
     /// The connections to the daemon's lock table, the kernel's cache of the FUSE mount, and the Raft log.
-    ports: &'a Ports,
+    ports: &'a DaemonServices,
     /// The database's *position* (transaction number and checksum), with the checksum of every page.
     history: &'a History,
     /// Knows whether the programs of this node have left WAL mode.
-    choice: &'a JournalChoice,
+    journal_choice: &'a JournalChoice,
     /// Writes the metadata file.
     checkpoints: &'a Checkpoints,
 }
@@ -60,7 +55,7 @@ impl<'a> SnapshotInstaller<'a> {
             handles: database.handles(),
             ports: database.ports(),
             history: database.history(),
-            choice: database.journal_choice(),
+            journal_choice: database.journal_choice(),
             checkpoints: database.checkpoints(),
         }
     }
@@ -71,6 +66,7 @@ impl<'a> SnapshotInstaller<'a> {
     ///
     /// The caller holds the WAL write lock. If the present content has transactions that the cluster lacks, the caller
     /// has saved it for the operator, because this overwrites it.
+    // RENAME append_pages -> install_through_wal
     pub fn append_pages(
         &self,
         pages: &PageFile,
@@ -78,15 +74,16 @@ impl<'a> SnapshotInstaller<'a> {
         incarnation: Incarnation,
     ) -> Result<Position, StoreError> {
         let snapshot = PinnedFile::store_snapshot(self.location, pages, entry)?;
-        let may_restart = true;
+        let may_restart_wal = true;
         // The appender does steps 2 and 3.
         let installed = snapshot.open(self.location).and_then(|pages| {
-            self.appender.append_as(pages, entry, Some(incarnation), may_restart)
+            self.appender.append_source(pages, entry, Some(incarnation), may_restart_wal)
         });
         self.remove_if_failed(&snapshot, entry, installed)
     }
 
-    /// Like [`Self::append_pages`], but into the database file. The caller holds the database exclusively.
+    /// Like [`Self::install_through_wal`], but into the database file. The caller holds the database exclusively.
+    // RENAME install_pages_in_place -> install_into_file
     pub fn install_pages_in_place(
         &self,
         pages: &PageFile,
@@ -96,7 +93,7 @@ impl<'a> SnapshotInstaller<'a> {
         let snapshot = PinnedFile::store_snapshot(self.location, pages, entry)?;
         let installed = self.write_into_file(&snapshot, entry, incarnation);
         let position = self.remove_if_failed(&snapshot, entry, installed)?;
-        // If the node is starting, nothing remains to be replayed into this database or verified.
+        // If the node is starting, nothing remains to be replayed or verified. A starting node installs only this way.
         self.history.skip_recovery();
         Ok(position)
     }
@@ -123,25 +120,26 @@ impl<'a> SnapshotInstaller<'a> {
             }
         }
         let checksum = pages.finish().map_err(|e| self.location.ltx_error(e))?;
-        let preview =
+        let verified =
             self.history.verify(&changes, &header, checksum, "the position after a snapshot")?;
 
         // Once the metadata names the snapshot, a full disk must not stop the installation halfway.
         self.handles.reserve_database(u64::from(header.commit) * u64::from(header.page_size))?;
         // Sync the mark up to which the next start replays the Raft log. The database file must not get ahead of it.
         self.ports.sync_mark()?;
-        let _metadata_lock = self.checkpoints.pin_snapshot(&preview, entry, incarnation)?;
+        // Step 2. From here on, the next start completes the installation after a crash.
+        let _metadata_lock = self.checkpoints.pin_snapshot(&verified, entry, incarnation)?;
 
-        // From here on, the next start completes the installation after a crash.
+        // Step 3.
         self.writer.write_changed_pages(snapshot, &changes)?;
         // Update the kernel's cache of the mount before the caller releases its locks, or a reader would get stale
         // pages. The range of length 0 from offset 0 is the whole file.
         self.writer.announce_file_size()?;
         self.ports.cache().invalidate(0, 0);
-        self.history.record_file_write(&preview, entry, Some(incarnation))?;
+        self.history.record_file_write(&verified, entry, Some(incarnation))?;
         // Programs that have left WAL mode see a change counter that depends on the position, which has just moved.
-        self.choice.invalidate_header(self.ports);
-        Ok(preview.position)
+        self.journal_choice.invalidate_header(self.ports);
+        Ok(verified.position)
     }
 
     /// Removes the snapshot if installing it failed before the metadata named it.
@@ -155,90 +153,6 @@ impl<'a> SnapshotInstaller<'a> {
             remove_if_there(snapshot.path()).map_err(io_at("removing", snapshot.path()))?;
         }
         installed
-    }
-}
-
-/// Pages that are stored durably beside the database file, until the database file has all of them.
-pub enum PinnedFile {
-    /// An LTX file, in which a checkpoint has saved the pages that a reader kept in the WAL.
-    Ltx(PathBuf),
-    /// A snapshot from another node.
-    Pages(PageFile),
-}
-
-/// Reads the pages of a [`PinnedFile`] in order.
-pub enum PinnedPages {
-    Ltx(Box<Decoder<BufReader<File>>>),
-    Pages(PageFileReader),
-}
-
-impl PageSource for PinnedPages {
-    fn header(&self) -> Header {
-        match self {
-            Self::Ltx(decoder) => *decoder.header(),
-            Self::Pages(pages) => pages.header(),
-        }
-    }
-
-    fn next_page(&mut self, page: &mut Vec<u8>) -> Result<Option<u32>, LtxError> {
-        match self {
-            Self::Ltx(decoder) => decoder.next_page(page),
-            Self::Pages(pages) => pages.next_page(page),
-        }
-    }
-
-    fn finish(self) -> Result<Checksum, LtxError> {
-        match self {
-            Self::Ltx(decoder) => PageSource::finish(*decoder),
-            Self::Pages(pages) => Ok(pages.checksum()),
-        }
-    }
-}
-
-impl PinnedFile {
-    /// Moves a received snapshot beside the database file, durably.
-    pub fn store_snapshot(
-        location: &Location,
-        pages: &PageFile,
-        entry: EntryId,
-    ) -> Result<Self, StoreError> {
-        let path = location.pinned_pages_path(entry.index);
-        // It comes from the directory of the Raft log, which may be on another disk.
-        durable::move_file(&pages.path, &path).map_err(io_at("storing a snapshot", &path))?;
-        Ok(Self::Pages(PageFile { path, ..*pages }))
-    }
-
-    /// Returns the pinned file that the metadata names, if it names one. The metadata has only the log index in the
-    /// file's name, so the kind follows from which file exists.
-    pub fn pinned(location: &Location, metadata: &DatabaseMetadata) -> Option<Self> {
-        let index = metadata.pinned?;
-        let path = location.pinned_pages_path(index);
-        if path.exists() {
-            let DatabaseMetadata { page_size, pages, position, .. } = *metadata;
-            Some(Self::Pages(PageFile { path, page_size, pages, position }))
-        } else {
-            Some(Self::Ltx(location.pinned_ltx_path(index)))
-        }
-    }
-
-    pub fn path(&self) -> &Path {
-        match self {
-            Self::Ltx(path) => path,
-            Self::Pages(file) => &file.path,
-        }
-    }
-
-    pub fn open(&self, location: &Location) -> Result<PinnedPages, StoreError> {
-        let path = self.path();
-        let file = File::open(path).map_err(io_at("opening", path))?;
-        match self {
-            Self::Ltx(_) => {
-                let reader = BufReader::with_capacity(1 << 20, file);
-                let decoder = Decoder::new(reader).map_err(|e| location.ltx_error(e))?;
-                Ok(PinnedPages::Ltx(Box::new(decoder)))
-            }
-            Self::Pages(pages) => Ok(PinnedPages::Pages(pages.read(file))),
-        }
     }
 }
 

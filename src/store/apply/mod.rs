@@ -17,4 +17,5 @@ pub mod file_writer;
 pub mod in_place;
 pub mod install_snapshot;
 pub mod page_source;
+mod pinned_file;
 pub mod rollback_overlay;

@@ -27,7 +27,7 @@ use crate::files::overlay::Overlay;
 use crate::history::History;
 use crate::journal_choice::{CHANGE_COUNTER, VALID_FOR, VERSIONS};
 use crate::location::Location;
-use crate::ports::Ports;
+use crate::ports::DaemonServices;
 use litefs_py_base::EntryId;
 
 /// The database file as a local writer sees it, with the changes that the cluster has not committed yet.
@@ -35,7 +35,7 @@ pub struct RollbackOverlay {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
     /// The connections to the kernel's cache of the mount and to the Raft log.
-    ports: Arc<Ports>,
+    ports: Arc<DaemonServices>,
     /// The last committed transaction, with the checksum of every page.
     history: Arc<History>,
     /// The writes of the running transaction, or `None` between transactions.
@@ -43,7 +43,11 @@ pub struct RollbackOverlay {
 }
 
 impl RollbackOverlay {
-    pub(crate) fn new(handles: Arc<FileHandles>, ports: Arc<Ports>, history: Arc<History>) -> Self {
+    pub(crate) fn new(
+        handles: Arc<FileHandles>,
+        ports: Arc<DaemonServices>,
+        history: Arc<History>,
+    ) -> Self {
         Self {
             location: Arc::clone(handles.location()),
             handles,

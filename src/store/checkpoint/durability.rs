@@ -195,6 +195,7 @@ impl Checkpoints {
 mod tests {
     use super::*;
     use crate::tests::fixture::Fixture;
+    use litefs_py_base::JournalMode;
     use litefs_py_base::ports::{LockFile, LockKind};
     use litefs_py_logic::sqlite::locks::READ0;
 

@@ -1,8 +1,8 @@
 //! Runs the checkpoints of a database, which copy (*backfill*) the frames of its WAL into the database file.
 //!
 //! [`Checkpoints`] runs one at a time, and only if the disk has room. The bundled SQLite does the copying, through the
-//! VFS in [`vfs`]. The other submodules add methods: [`durability`] and [`pinned`] make transactions durable so that the
-//! Raft log can be purged, and [`show_frames`] is a substitute for a checkpoint that writes nothing.
+//! VFS in [`vfs`]. The other submodules add methods: [`durability`] and [`pinned`] make transactions durable so that
+//! the Raft log can be purged, and [`show_frames`] is a substitute for a checkpoint that writes nothing.
 
 mod durability;
 mod pinned;
@@ -22,7 +22,7 @@ use crate::history::History;
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
-use crate::ports::Ports;
+use crate::ports::DaemonServices;
 use litefs_py_base::JournalMode;
 
 /// Runs the checkpoints of one database and writes its metadata, one at a time.
@@ -30,7 +30,7 @@ pub struct Checkpoints {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
     /// Reaches the daemon's lock table, the kernel's cache of the mount, and the Raft log.
-    ports: Arc<Ports>,
+    ports: Arc<DaemonServices>,
     /// The last committed transaction (`head`), and the last one that readers see (`visible`).
     history: Arc<History>,
     journal_choice: Arc<JournalChoice>,
@@ -41,7 +41,7 @@ pub struct Checkpoints {
 impl Checkpoints {
     pub(crate) fn new(
         handles: Arc<FileHandles>,
-        ports: Arc<Ports>,
+        ports: Arc<DaemonServices>,
         history: Arc<History>,
         journal_choice: Arc<JournalChoice>,
     ) -> Self {

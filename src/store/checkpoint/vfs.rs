@@ -37,7 +37,7 @@ use rusqlite::{Connection, OpenFlags};
 use crate::files::bytes::{read_full, read_or_zeros};
 use crate::files::open_files::OpenFiles;
 use crate::files::shm::ShmView;
-use crate::ports::Ports;
+use crate::ports::DaemonServices;
 use litefs_py_base::ports::{ByteRange, DaemonLocks, KernelCache, LockFile, LockKind};
 use litefs_py_logic::gate::CHECKPOINT_SLOT;
 use litefs_py_logic::sqlite::locks::{
@@ -61,7 +61,7 @@ const START_TIMEOUT: Duration = Duration::from_millis(50);
 /// The database that one checkpoint works on, which the VFS callbacks find through their open file.
 struct CheckpointTarget {
     /// Gives access to the kernel's cache of the mount, and to the Raft log.
-    ports: Arc<Ports>,
+    ports: Arc<DaemonServices>,
     files: Arc<OpenFiles>,
     locks: Arc<dyn DaemonLocks>,
     started: Instant,
@@ -118,12 +118,12 @@ pub struct CheckpointOutcome {
 
 /// Runs a checkpoint on a database whose file is not empty.
 pub fn checkpoint(
-    ports: &Arc<Ports>,
+    ports: &Arc<DaemonServices>,
     files: Arc<OpenFiles>,
     mode: CheckpointMode,
 ) -> Result<CheckpointOutcome, rusqlite::Error> {
     register()?;
-    // The address makes a unique name: no two databases have the same `Ports`, and each has one checkpoint at a time.
+    // The address makes a unique name: no two databases have the same `DaemonServices`, and each has one checkpoint at a time.
     let name = format!("litefs-py-{:p}", Arc::as_ptr(ports));
     let target = Arc::new(CheckpointTarget {
         ports: ports.clone(),

@@ -6,7 +6,8 @@
 //! 1. It reopens the WAL and the wal-index of the last *generation*, which is the number in the wal-index's file name.
 //! 2. It reads the [`RestartFile`] of that generation. There the previous daemon has saved the *progress*, which is the
 //!    last committed transaction (the *head*) with the database's checksum after it. It has also saved the *users*,
-//!    which are the open files and locks of the applications.
+//!    which are the open files and locks of the applications, and where the *pending commits* are, which are in the WAL
+//!    although no quorum has accepted them yet.
 //! 3. It rebuilds the page checksums from the database file and the WAL, and compares their XOR with the saved checksum.
 
 use std::collections::BTreeMap;
@@ -111,25 +112,9 @@ fn resume_with(
             "it names a snapshot that is only partly in the database file".into(),
         ));
     }
-    let page_size = applied.page_size;
-    let pages = applied.head.pages;
 
-    // Rebuild the page checksums. Those in the checksum file save reading all pages, but count only if their XOR is right.
-    let mut loaded = None;
-    if let Some(table) = checksum_file::load(directory, page_size, pages) {
-        let table = add_wal_pages(table, &files, &applied, directory)?;
-        if table.total() == applied.head.position.checksum {
-            loaded = Some(table);
-        }
-    }
-    let checksums_from_file = loaded.is_some();
-    let table = if let Some(table) = loaded {
-        table
-    } else {
-        let scanned = ChecksumTable::scan(&files.main, page_size, pages)
-            .map_err(io_at("computing the checksums of the inherited files in", directory))?;
-        add_wal_pages(scanned, &files, &applied, directory)?
-    };
+    let RebuiltChecksums { table, checksums_from_file } =
+        rebuild_checksums(&files, &applied, directory)?;
 
     // Verify the files: their checksum, and the header of the database file.
     let found = Position { checksum: table.total(), ..applied.head.position };
@@ -143,7 +128,7 @@ fn resume_with(
     }
     let mut header_bytes = [0; header::SIZE];
     read_full(&files.main, 0, &mut header_bytes).map_err(io_at("reading", directory))?;
-    if pages != 0
+    if applied.head.pages != 0
         && let Err(source) = DatabaseHeader::parse(&header_bytes)
     {
         // The WAL may have all pages, but programs read the database file's header before they open the WAL.
@@ -172,6 +157,32 @@ fn resume_with(
     database.rollback_journal().reopen();
     database.restart_state().inherit(inherited);
     Ok(database)
+}
+
+/// The checksum of each page as of the head.
+struct RebuiltChecksums {
+    table: ChecksumTable,
+    /// Whether they come from the checksum file, so that the pages were not read.
+    checksums_from_file: bool,
+}
+
+/// Takes the checksums from the checksum file if their XOR is right, and otherwise reads all pages.
+fn rebuild_checksums(
+    files: &OpenFiles,
+    applied: &AppliedState,
+    directory: &Path,
+) -> Result<RebuiltChecksums, StoreError> {
+    let AppliedState { page_size, head, .. } = *applied;
+    if let Some(loaded) = checksum_file::load(directory, page_size, head.pages) {
+        let table = add_wal_pages(loaded, files, applied, directory)?;
+        if table.total() == head.position.checksum {
+            return Ok(RebuiltChecksums { table, checksums_from_file: true });
+        }
+    }
+    let scanned = ChecksumTable::scan(&files.main, page_size, head.pages)
+        .map_err(io_at("computing the checksums of the inherited files in", directory))?;
+    let table = add_wal_pages(scanned, files, applied, directory)?;
+    Ok(RebuiltChecksums { table, checksums_from_file: false })
 }
 
 /// Returns the highest generation that has a restart file, which is that of the files that were open last.

@@ -80,8 +80,8 @@ impl Store {
         }
         let Some(aside) = newest else { return Ok(None) };
 
-        // Move it into a new slot, and open it as a start does.
-        let id = slots.next_id();
+        // Move it into a new slot, and open it as a start does. That also removes the marker and the WAL.
+        let id = slots.allocate_slot();
         let directory = self.dbs.join(id.to_string());
         fs::rename(&aside, &directory).map_err(io_at("taking back", &aside))?;
         for changed in [&self.aside, &self.dbs] {

@@ -20,10 +20,11 @@ use super::recovery::{Slot, Start, open_all};
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::files::page_file::PageFile;
-use crate::metadata::DatabaseMetadata;
+use crate::metadata::{DatabaseMetadata, METADATA_FILE};
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, durable};
 
-/// The number in the name of a new database's first wal-index file.
+/// The number in the name of a new database's first wal-index file. Each later one gets a new number, because
+/// applications may still map the previous one.
 const FIRST_GENERATION: u64 = 1;
 
 /// The number of digits in the largest possible slot number.
@@ -47,9 +48,9 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// Returns a number for a new slot. No number is used twice while the FUSE mount lives, or the kernel would show
-    /// the cached pages of a deleted database as those of a new one.
-    pub fn next_id(&mut self) -> u64 {
+    /// Returns a number for a new slot, and saves it. No number is used twice while the FUSE mount lives, or the kernel
+    /// would show the cached pages of a deleted database as those of a new one.
+    pub fn allocate_slot(&mut self) -> u64 {
         let id = self.next;
         self.next += 1;
         self.last.write(id);
@@ -117,6 +118,13 @@ impl Store {
         now: SystemTime,
         start: Start,
     ) -> Result<(Store, RecoveredDatabases), StoreError> {
+        let store = Self::open_directory(dir)?;
+        let recovered = store.open_slots(store.list_slots()?, now, start)?;
+        Ok((store, recovered))
+    }
+
+    /// Creates or syncs the directories, and cleans up what a crash has left in `aside`. No database is open yet.
+    fn open_directory(dir: &Path) -> Result<Self, StoreError> {
         let dbs = dir.join("dbs");
         let aside = dir.join("aside");
         for directory in [&dbs, &aside] {
@@ -130,7 +138,6 @@ impl Store {
                 .map_err(io_at("syncing the directory", directory))?;
         }
 
-        // Clean up what a crash has left in `aside` and in `dbs`, and list the slots.
         aside_list::remove_incomplete(&aside)?;
         for directory in directories(&aside)? {
             // A crash can leave an empty directory that was made for a database. This fails if it is not empty.
@@ -138,9 +145,13 @@ impl Store {
         }
         let last = LastSlot::open(dir)?;
         let slots = Slots { next: last.read().saturating_add(1), last, databases: BTreeMap::new() };
-        let store = Store { dbs, aside, slots: Mutex::new(slots) };
+        Ok(Store { dbs, aside, slots: Mutex::new(slots) })
+    }
+
+    /// Lists the slots in `dbs`, and removes those that a crash has left unfinished.
+    fn list_slots(&self) -> Result<Vec<Slot>, StoreError> {
         let mut on_disk = Vec::new();
-        for directory in directories(&store.dbs)? {
+        for directory in directories(&self.dbs)? {
             // A crash interrupted a deletion, or the creation of a database.
             if [DELETED, NEW]
                 .iter()
@@ -152,10 +163,18 @@ impl Store {
                 on_disk.push(Slot { id, directory });
             }
         }
+        Ok(on_disk)
+    }
 
-        // Open the database of each slot. The order of the `Err` arms matters.
+    /// Opens the database of each slot, and sets the damaged ones aside.
+    fn open_slots(
+        &self,
+        on_disk: Vec<Slot>,
+        now: SystemTime,
+        start: Start,
+    ) -> Result<RecoveredDatabases, StoreError> {
         let mut set_aside = Vec::new();
-        let mut slots = store.slots.lock();
+        let mut slots = self.slots.lock();
         let recovered = open_all(&on_disk, start);
         for (Slot { id, directory }, recovered) in on_disk.into_iter().zip(recovered) {
             slots.next = slots.next.max(id.saturating_add(1));
@@ -164,28 +183,28 @@ impl Store {
                     slots.databases.insert(id, Arc::new(database));
                 }
                 // Nothing was ever committed to this database.
-                Ok(None) => store.remove_slot(id, &directory)?,
+                Ok(None) => self.remove_slot(id, &directory)?,
                 // Applications may have the database open, so it cannot be set aside. Nothing in it was changed.
                 Err(why) if start == Start::Resume => return Err(why),
                 Err(why) if why.is_damage() => {
-                    set_aside.push((store.move_aside(&directory, now, &why.to_string())?, why));
+                    set_aside.push((self.move_aside(&directory, now, &why.to_string())?, why));
                 }
                 Err(why) => return Err(why),
             }
         }
         let databases = slots.databases.values().cloned().collect();
         drop(slots);
-        Ok((store, RecoveredDatabases { databases, set_aside }))
+        Ok(RecoveredDatabases { databases, set_aside })
     }
 
     /// Creates an empty database. Only this node knows it until the first commit.
     pub fn create_slot(&self, name: &DatabaseName) -> Result<Arc<Database>, StoreError> {
         let mut slots = self.slots.lock();
-        let id = slots.next_id();
+        let id = slots.allocate_slot();
         let directory = self.dbs.join(id.to_string());
         fs::create_dir(&directory).map_err(io_at("creating the directory", &directory))?;
         let metadata = DatabaseMetadata::empty(name.clone());
-        metadata.write(&directory.join("record"))?;
+        metadata.write(&directory.join(METADATA_FILE))?;
         durable::sync_directory(&self.dbs).map_err(io_at("syncing the directory", &self.dbs))?;
         let database = Arc::new(Database::open(id, &directory, FIRST_GENERATION, metadata)?);
         slots.databases.insert(id, database.clone());
@@ -198,7 +217,7 @@ impl Store {
         &self,
         fill: impl FnOnce(&Path) -> Result<DatabaseMetadata, StoreError>,
     ) -> Result<Arc<Database>, StoreError> {
-        let id = self.slots.lock().next_id();
+        let id = self.slots.lock().allocate_slot();
         let unfinished = self.dbs.join(format!("{NEW}{id}"));
         fs::create_dir(&unfinished).map_err(io_at("creating the directory", &unfinished))?;
         let metadata = fill(&unfinished)?;
@@ -270,7 +289,7 @@ impl Store {
             let file = unfinished.join("database");
             durable::move_file(&pages.path, &file)
                 .map_err(io_at("putting a snapshot in place", &file))?;
-            metadata.write(&unfinished.join("record"))?;
+            metadata.write(&unfinished.join(METADATA_FILE))?;
             Ok(metadata)
         })?;
         // This compares the checksum of the file with the one that the sender has named.

@@ -31,7 +31,7 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The bytes of the header in which a copy may differ from its original: the journal mode, and what SQLite sets at a
 /// commit (`pager_write_changecounter`, pager.c).
-const OWN_BYTES: [Range<usize>; 3] = [18..20, 24..28, 92..100];
+const HEADER_BYTES_KEPT_BY_COPY: [Range<usize>; 3] = [18..20, 24..28, 92..100];
 const PAGE_COUNT: Range<usize> = 28..32;
 /// A restore raises this number, so that other connections read the schema again (`sqlite3_backup_step`, backup.c).
 const SCHEMA_COOKIE: Range<usize> = 40..44;
@@ -132,7 +132,7 @@ impl PageWriter {
     /// # Errors
     /// SQLite fails.
     pub fn commit(&self, mut first_page: Vec<u8>, pages: u32) -> Result<(), SqliteFileError> {
-        for range in OWN_BYTES {
+        for range in HEADER_BYTES_KEPT_BY_COPY {
             first_page[range.clone()].copy_from_slice(&self.first_page[range]);
         }
         first_page[PAGE_COUNT].copy_from_slice(&pages.to_be_bytes());
@@ -187,7 +187,8 @@ impl PageWriter {
         let later_pages =
             LaterPagesChecksum(file.checksum()?.toggle(page_checksum(1, &first_page)));
         let [copy, original] = [self.first_page.clone(), first_page].map(|mut page| {
-            for counter in OWN_BYTES.into_iter().chain([PAGE_COUNT, SCHEMA_COOKIE]) {
+            for counter in HEADER_BYTES_KEPT_BY_COPY.into_iter().chain([PAGE_COUNT, SCHEMA_COOKIE])
+            {
                 page[counter].fill(0);
             }
             page
@@ -241,7 +242,7 @@ mod tests {
         let file = SqliteFile::open(path).unwrap();
         let mut bytes = vec![0; file.bytes() as usize];
         file.read_at(0, &mut bytes).unwrap();
-        for own in OWN_BYTES {
+        for own in HEADER_BYTES_KEPT_BY_COPY {
             bytes[own].fill(0);
         }
         bytes

@@ -339,6 +339,7 @@ impl SqliteFile {
 
     /// The pages that commits after this offset in the WAL have written, sorted. Leaves out the
     /// lock page and pages that a later commit cut off.
+    // RENAME pages_since -> pages_written_after_wal_offset
     pub fn pages_since(&self, offset: u64) -> Vec<u32> {
         let page_size = self.header.page_size;
         let is_wanted = |pgno: u32, frame: u32| {

@@ -31,7 +31,7 @@ pub struct Overlay {
     size: u64,
     /// How many bytes of the file below still count: its size, or the lowest size to which it was truncated since.
     /// Outside the changed blocks, bytes before this offset are read from the file, and later ones are zeros.
-    valid_below: u64,
+    valid_base_len: u64,
     /// Size of the file below, in bytes.
     original_size: u64,
     /// The index in `storage` of each changed block, by block number.
@@ -52,7 +52,7 @@ impl Overlay {
     pub fn new(size: u64) -> Self {
         let blocks = BTreeMap::new();
         let storage = Storage::Memory(Vec::new());
-        Self { size, valid_below: size, original_size: size, blocks, next_index: 0, storage }
+        Self { size, valid_base_len: size, original_size: size, blocks, next_index: 0, storage }
     }
 
     /// Size of the file with these writes, in bytes.
@@ -109,7 +109,7 @@ impl Overlay {
                 block.iter_mut().skip(within).for_each(|byte| *byte = 0);
                 self.store_block(directory, edge, &block)?;
             }
-            self.valid_below = self.valid_below.min(len);
+            self.valid_base_len = self.valid_base_len.min(len);
         }
         self.size = len;
         Ok(())
@@ -168,7 +168,7 @@ impl Overlay {
     /// are not cut off, because a program that finds the file empty for a moment removes the WAL
     /// (`pagerOpenWalIfPresent`, pager.c).
     fn truncation_size(&self) -> u64 {
-        let mut truncation_size = self.valid_below;
+        let mut truncation_size = self.valid_base_len;
         while self.blocks.contains_key(&(truncation_size / BLOCK as u64)) {
             truncation_size = (truncation_size / BLOCK as u64 + 1) * BLOCK as u64;
         }
@@ -186,8 +186,8 @@ impl Overlay {
             }
         }
         // If the file was truncated or has another size, everything from its lowest size on may differ.
-        if self.valid_below < self.original_size || self.size != self.original_size {
-            ranges.push((self.valid_below.min(self.size), 0));
+        if self.valid_base_len < self.original_size || self.size != self.original_size {
+            ranges.push((self.valid_base_len.min(self.size), 0));
         }
         ranges
     }
@@ -208,7 +208,7 @@ impl Overlay {
         }
         let offset = number * BLOCK as u64;
         let from_file =
-            usize::try_from(self.valid_below.saturating_sub(offset)).unwrap_or(BLOCK).min(BLOCK);
+            usize::try_from(self.valid_base_len.saturating_sub(offset)).unwrap_or(BLOCK).min(BLOCK);
         block.fill(0);
         read_or_zeros(below, block.get_mut(..from_file).unwrap_or_default(), offset)
     }

@@ -33,10 +33,10 @@ use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::wal_index::REGION_SIZE;
 
 /// 32-bit words of a region.
-const WORDS: usize = REGION_SIZE / 4;
+const REGION_WORDS: usize = REGION_SIZE / 4;
 
 /// The number of words before the bytes of an item, which are the following three.
-const HEAD: usize = 3;
+const ITEM_HEAD_WORDS: usize = 3;
 const SEQUENCE_WORD: usize = 0;
 /// The length of the item's bytes.
 const LENGTH_WORD: usize = 1;
@@ -75,7 +75,7 @@ impl RestartValue {
         match self {
             Self::Progress => Layout { start: 0, buffer_words: 256 },
             Self::Proposal => Layout { start: 512, buffer_words: 64 },
-            Self::Users => Layout { start: 640, buffer_words: (WORDS - 640) / 2 },
+            Self::Users => Layout { start: 640, buffer_words: (REGION_WORDS - 640) / 2 },
         }
     }
 
@@ -85,7 +85,7 @@ impl RestartValue {
         let Layout { start, buffer_words } = self.layout();
         match word.checked_sub(buffer_words) {
             None => (0, start + buffer * buffer_words + word),
-            Some(beyond) => (1 + buffer + beyond / WORDS * 2, beyond % WORDS),
+            Some(beyond) => (1 + buffer + beyond / REGION_WORDS * 2, beyond % REGION_WORDS),
         }
     }
 }
@@ -219,12 +219,12 @@ impl RestartFile {
         };
         let (words, rest) = bytes.as_chunks::<4>();
         for (index, word) in words.iter().enumerate() {
-            store_word(HEAD + index, u32::from_ne_bytes(*word));
+            store_word(ITEM_HEAD_WORDS + index, u32::from_ne_bytes(*word));
         }
         if !rest.is_empty() {
             let mut word = [0; 4];
             word[..rest.len()].copy_from_slice(rest);
-            store_word(HEAD + words.len(), u32::from_ne_bytes(word));
+            store_word(ITEM_HEAD_WORDS + words.len(), u32::from_ne_bytes(word));
         }
         // The sequence number comes last, so this buffer stays the older one until the item is complete.
         store_word(CHECKSUM_WORD, checksum(sequence, bytes));
@@ -258,7 +258,7 @@ impl RestartFile {
 
 /// The number of words that an item with so many bytes takes.
 fn item_words(bytes: usize) -> usize {
-    HEAD + bytes.div_ceil(4)
+    ITEM_HEAD_WORDS + bytes.div_ceil(4)
 }
 
 /// Reads the newer of the complete items with which the two buffers of a value begin.
@@ -279,7 +279,7 @@ fn load(view: &ShmView, Address { value, buffer, start }: Address) -> Option<Ite
     let len = load_word(LENGTH_WORD)? as usize;
     // A length that reaches beyond the file is garbage.
     load_word(item_words(len))?;
-    let words = (HEAD..item_words(len)).filter_map(load_word).flat_map(u32::to_ne_bytes);
+    let words = (ITEM_HEAD_WORDS..item_words(len)).filter_map(load_word).flat_map(u32::to_ne_bytes);
     let bytes: Vec<u8> = words.take(len).collect();
     let is_complete = load_word(CHECKSUM_WORD)? == checksum(sequence, &bytes);
     is_complete.then_some(Item { sequence, buffer, bytes })
@@ -328,7 +328,7 @@ mod tests {
             file.write(RestartValue::Users, bytes).unwrap();
         }
         // The process is killed after it has written one word of a third value over the first value.
-        let (region, word) = RestartValue::Users.word(0, HEAD);
+        let (region, word) = RestartValue::Users.word(0, ITEM_HEAD_WORDS);
         file.writer.lock().view.store(region, word, 7);
         assert_eq!(file.read(RestartValue::Users).as_deref(), Some(&b"other"[..]));
     }

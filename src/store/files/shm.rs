@@ -153,6 +153,7 @@ impl Shm {
     /// Maps `file` from now on, which is the same file opened through the mount. Call this before
     /// anybody uses the wal-index, and not from a FUSE worker: the workers must answer in the
     /// meantime.
+    // RENAME replace -> remap_through_mount
     pub fn replace(&self, file: File) -> io::Result<()> {
         let len = (REGIONS_IN_ADVANCE * REGION_SIZE) as u64;
         extend(&self.backing, self.backing.metadata()?.len(), len)?;

@@ -134,6 +134,7 @@ impl OwnConnection {
     }
 
     /// Whether there is an overlay or a written page, so that SQLite sees something else than the stored database.
+    // RENAME has_written -> has_changes
     pub fn has_written(&self) -> bool {
         let view = self.view.lock();
         !view.written.is_empty() || !view.overlay.is_unset()
@@ -143,7 +144,7 @@ impl OwnConnection {
     /// the base in the meantime, because the Raft log would refuse the transaction.
     pub fn take_transaction(&mut self) -> Option<OwnTransaction> {
         let mut view = self.view.lock();
-        let mut written = view.take_written();
+        let mut written = view.take_changes();
         let pages = view.pages;
         self.cached = None;
         let (incarnation, base, base_pages) = match &view.base {
@@ -285,7 +286,7 @@ impl DatabaseView {
     ///
     /// SQLite raises the change counter in page 1 with each transaction, but nothing reads the stored counter. So page 1
     /// is left out if only the counter has changed, unless it is the only page.
-    pub fn take_written(&mut self) -> BTreeMap<u32, Vec<u8>> {
+    pub fn take_changes(&mut self) -> BTreeMap<u32, Vec<u8>> {
         let mut written = std::mem::take(&mut self.written);
         for (pgno, page) in self.overlay.by_number.range(..=self.pages) {
             written.entry(*pgno).or_insert_with(|| page.to_vec());

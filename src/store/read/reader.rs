@@ -26,7 +26,7 @@ use crate::history::History;
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
-use crate::ports::Ports;
+use crate::ports::DaemonServices;
 use litefs_py_base::JournalMode;
 
 /// How often a reader starts again because a writer or a checkpoint came in between.
@@ -39,7 +39,7 @@ pub struct Readers<'a> {
     pub(super) wal: LiveWal<'a>,
     pub(super) handles: &'a FileHandles,
     /// Reaches the daemon's table of the locks on the FUSE mount.
-    pub(super) ports: &'a Ports,
+    pub(super) ports: &'a DaemonServices,
     /// The head and its page checksums. `history.state()` locks them, so that no transaction is recorded meanwhile.
     pub(super) history: &'a History,
     pub(super) journal_choice: &'a JournalChoice,

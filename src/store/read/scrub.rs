@@ -21,7 +21,7 @@ use crate::history::History;
 use crate::journal_choice::JournalChoice;
 use crate::live_wal::LiveWal;
 use crate::location::Location;
-use crate::ports::{HeldLock, Ports, new_lock_owner};
+use crate::ports::{DaemonServices, HeldLock, new_lock_owner};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_base::{JournalMode, Position};
 use litefs_py_logic::ltx::{lock_page, page_checksum};
@@ -48,7 +48,7 @@ pub struct Scrubber<'a> {
     wal: LiveWal<'a>,
     readers: Readers<'a>,
     handles: &'a FileHandles,
-    ports: &'a Ports,
+    ports: &'a DaemonServices,
     /// Has the checksum of every page.
     history: &'a History,
     /// Knows the journal mode in which this node uses the database.
