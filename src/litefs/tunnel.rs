@@ -192,9 +192,9 @@ async fn receive(mut receiver: FrameReceiver, mut to: OwnedWriteHalf, is_client:
             }
             continue;
         }
-        last_data = Some(Instant::now());
         match timeout(WRITE_TIMEOUT, to.write_all(&frame)).await {
-            Ok(Ok(())) => {}
+            // The time that the local LiteFS took to read is no silence of the other one.
+            Ok(Ok(())) => last_data = Some(Instant::now()),
             Ok(Err(error)) => return error.to_string(),
             Err(_) => return "LiteFS does not read what arrives".to_owned(),
         }
