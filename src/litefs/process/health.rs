@@ -39,7 +39,7 @@ pub(super) async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMount
                 *litefs.process.failure.lock() = None;
                 *litefs.process.status.lock() = status;
                 let mounted = check_mount(&litefs, &mut mount_point).await;
-                if !mounted && first_answer.elapsed() > MOUNT_TIMEOUT {
+                if mounted == Some(false) && first_answer.elapsed() > MOUNT_TIMEOUT {
                     return "something has removed its mount".to_owned();
                 }
                 if let Some(why) = needs_restart_for_cluster_id(&litefs).await {
@@ -81,18 +81,22 @@ pub(super) async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMount
     }
 }
 
-/// Returns and caches whether LiteFS's mount exists. Once it does, this drops the prepared `mount_point`.
-async fn check_mount(litefs: &Litefs, mount_point: &mut Option<PreparedMountPoint>) -> bool {
+/// Returns and caches whether LiteFS's mount exists. Once it does, this drops the prepared `mount_point`. Returns
+/// `None`, and changes nothing, if the mount table cannot be read.
+async fn check_mount(
+    litefs: &Litefs,
+    mount_point: &mut Option<PreparedMountPoint>,
+) -> Option<bool> {
     // Read the kernel's mount table, because a request to the mount itself hangs if LiteFS does.
     let mount = litefs.settings.mount.clone();
-    let mounted = tokio::task::spawn_blocking(move || is_mounted(&mount));
-    let mounted = mounted.await.unwrap_or(true);
+    let mounted = tokio::task::spawn_blocking(move || look_up_mount(&mount));
+    let mounted = mounted.await.unwrap_or(Some(true))?;
     // Dropping the mount point may change its mode, so it can block.
     if let Some(mount_point) = mount_point.take_if(|_| mounted) {
         let _ = tokio::task::spawn_blocking(move || drop(mount_point)).await;
     }
     *litefs.process.is_mounted.lock() = mounted;
-    mounted
+    Some(mounted)
 }
 
 /// A crash in a cluster's first election can leave no node with LiteFS's id for the cluster, and then none can become
@@ -108,9 +112,14 @@ async fn needs_restart_for_cluster_id(litefs: &Litefs) -> Option<String> {
 
 /// Whether a FUSE file system is mounted there, by the kernel's table.
 pub(super) fn is_mounted(path: &Path) -> bool {
-    let table = procfs::mounts().unwrap_or_default();
+    look_up_mount(path) == Some(true)
+}
+
+/// Like [`is_mounted`], but returns `None` if the table cannot be read.
+fn look_up_mount(path: &Path) -> Option<bool> {
+    let table = procfs::mounts().ok()?;
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    table.iter().any(|mount| mount.point == path && mount.kind.starts_with("fuse"))
+    Some(table.iter().any(|mount| mount.point == path && mount.kind.starts_with("fuse")))
 }
 
 #[cfg(test)]
