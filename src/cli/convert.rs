@@ -55,7 +55,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let converted = while_showing("converting the databases", || convert(&conversion))
         .map_err(|error| failure(&error))?;
     // `cut` says that an unfinished last transaction was left out, because LiteFS was stopped in the middle of it.
-    for database in converted.databases.iter().filter(|database| database.cut) {
+    for database in converted.databases.iter().filter(|database| database.has_dropped_transaction) {
         warn_of_dropped_transaction(&database.name);
     }
     if to == EngineKind::Litefs {
@@ -144,7 +144,7 @@ fn render(to: EngineKind, converted: &Converted) -> String {
         EngineKind::Litefs => "litefs.data_dir",
     };
     // With the built-in engine, one node founds the new Raft group with its data, and the others join it.
-    let next = match converted.part {
+    let next = match converted.role {
         Some(GroupRole::Founder) => {
             "The cluster begins with this node's data: start it first, or with the others.\n"
         }

@@ -20,7 +20,7 @@ use litefs_py_mount::{InheritedMount, Mount, NotResumable, time_left_to_resume};
 pub const MOUNT_DESCRIPTOR: &str = "litefs-py-mount";
 
 /// The exit code after which the node is not started again (`RestartPreventExitStatus` in the unit): `EX_CONFIG`.
-const NOT_RESTARTED: &str = "78";
+const EXIT_CODE_WITHOUT_RESTART: &str = "78";
 
 /// The variable with the capacity of the fd store. systemd sets it from version 254 on, and the unit file sets it for
 /// earlier versions.
@@ -39,7 +39,7 @@ pub fn is_available() -> bool {
 
 /// Returns the previous daemon's mount, if it can be resumed. Otherwise applications have to open their databases
 /// again, and the log says why.
-pub fn inherited(config: &Config) -> Option<InheritedMount> {
+pub fn take_inherited_or_end(config: &Config) -> Option<InheritedMount> {
     let stored = sd_notify::listen_fds_with_names().ok()?;
     let stored: Vec<_> =
         stored.filter(|(_, name)| name == MOUNT_DESCRIPTOR).map(|(number, _)| number).collect();
@@ -119,7 +119,7 @@ pub fn is_restart(signal: Signal) -> bool {
 /// that wait. The unit's `ExecStopPost` command asks this before it clears the mount away.
 pub fn next_daemon_follows(config: &Config) -> bool {
     // `systemd.exec(5)`: what the main process has exited with.
-    let is_final = std::env::var("EXIT_STATUS").is_ok_and(|code| code == NOT_RESTARTED);
+    let is_final = std::env::var("EXIT_STATUS").is_ok_and(|code| code == EXIT_CODE_WITHOUT_RESTART);
     // This cannot use `is_available`, because systemd gives `NOTIFY_SOCKET` only to the unit's main process.
     has_store()
         && !is_final

@@ -90,7 +90,7 @@ impl Parts {
     }
 
     /// Hands leadership over, if this node leads: the other nodes then need not wait for an election.
-    pub async fn hand_over(&self) {
+    pub async fn pass_on_leadership(&self) {
         if !self.context.raft.leadership().borrow().is_leader {
             return;
         }
@@ -137,9 +137,9 @@ impl Parts {
     pub async fn stop(self, listening: Listening, apply_timeout: Duration) -> DataDirectory {
         let Self { context, directory, .. } = self;
         let databases = Arc::clone(&context.databases);
-        let kept =
+        let synced =
             run_blocking(move || databases.closing().make_applied_durable(apply_timeout)).await;
-        if let Err(error) = kept.and_then(|kept| Ok(kept?)) {
+        if let Err(error) = synced.and_then(|synced| Ok(synced?)) {
             tracing::warn!(%error, "cannot make the databases durable; the next start replays more of the log");
         }
         context.tasks.stop(TASKS_TIMEOUT).await;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::conversion::{
-    ConvertError, GroupRole, InitialDatabase, configured_members, initial_state, io,
+    ConvertError, GroupRole, InitialDatabase, configured_members, initial_state, io_error,
 };
 use super::data_directory::DataDirectory;
 use litefs_py_base::{DatabaseName, NodeId, Position, approvals};
@@ -49,12 +49,12 @@ pub fn found_with(
     });
     let (mut state, records) = initial_state(GroupRole::Founder, me, shapes)?;
     // The backup has no approvals, which allow applications to run as root. A machine of the old cluster keeps its own.
-    let approvals =
-        approvals::read(directory.path()).map_err(io("read the approvals in", directory.path()))?;
+    let approvals = approvals::read(directory.path())
+        .map_err(io_error("read the approvals in", directory.path()))?;
     state.import(Imported { claims, approvals, ..Imported::default() });
     for (slot, (database, record)) in (1_u64..).zip(databases.iter().zip(&records)) {
         let slot = directory.part("dbs").join(slot.to_string());
-        move_into_slot(&database.file, &slot, record).map_err(io("fill", &slot))?;
+        move_into_slot(&database.file, &slot, record).map_err(io_error("fill", &slot))?;
     }
     Ok(found_group(&directory.part("raft"), me, &configured_members(config), &[me].into(), &state)?)
 }

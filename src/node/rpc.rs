@@ -123,8 +123,8 @@ async fn answer(
         NodeInfoCall::NUMBER => {
             // A node announces its restart, so that the leader keeps its write locks for its next daemon.
             let theirs = NodeInfoCall::read_request(request)?;
-            services.exchange.update_return_time(from, &theirs);
-            NodeInfoCall::write_answer(&own_health.message())
+            services.exchange.update_lock_grace_period(from, &theirs);
+            NodeInfoCall::write_answer(&own_health.node_info_message())
         }
         APPLICATIONS_METHOD => services.applications.answer(request).await,
         OperateCall::NUMBER => {

@@ -15,7 +15,7 @@ use litefs_py_base::durable;
 use litefs_py_config::{ChangeError, Config, ConfigView, Overlay, hide_tokens};
 
 /// The file of the changes, in the data directory.
-const FILE: &str = "config-changes.json";
+const CHANGES_FILE: &str = "config-changes.json";
 
 type Apply = Box<dyn Fn(&Config) + Send + Sync>;
 
@@ -39,7 +39,7 @@ impl RuntimeConfig {
     /// Reads the changes that were made before the last stop. If they no longer fit the file, an error is
     /// logged and the file alone counts: the node starts all the same.
     pub fn open(directory: &DataDirectory, file: Config) -> Self {
-        let path = directory.part(FILE);
+        let path = directory.part(CHANGES_FILE);
         let current = match Self::read_changes(&path, &file) {
             Ok(current) => current,
             Err(why) => {
@@ -70,7 +70,8 @@ impl RuntimeConfig {
         self.current.lock().config.clone()
     }
 
-    /// Calls `apply` with the configuration now, and again after each change.
+    /// Calls `apply` with the configuration now, and again after each change. It runs under this type's lock, so it must
+    /// not call any of its methods.
     pub fn follow(&self, apply: impl Fn(&Config) + Send + Sync + 'static) {
         let current = self.current.lock();
         apply(&current.config);
@@ -147,7 +148,7 @@ mod tests {
         assert_eq!(RuntimeConfig::open(&directory, example()).running(), config.running());
         config.change(&json!({"wal_warn_bytes": null})).unwrap();
         assert_eq!(RuntimeConfig::open(&directory, example()).running(), example());
-        std::fs::write(directory.part(FILE), "{\"mount.path\": \"/x\"}").unwrap();
+        std::fs::write(directory.part(CHANGES_FILE), "{\"mount.path\": \"/x\"}").unwrap();
         assert_eq!(
             RuntimeConfig::open(&directory, example()).running(),
             example(),

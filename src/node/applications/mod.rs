@@ -13,7 +13,9 @@
 //! - [`logs`], [`exec`] and [`restart`] serve the subcommands of `litefs-py app` with those names.
 //! - [`reverting`] undoes an update or a restore whose command has died.
 
+mod commit_wait_meter;
 mod coordinator;
+mod describe;
 mod exec;
 mod guards;
 mod leadership;
@@ -23,6 +25,7 @@ mod messages;
 mod restart;
 mod reverting;
 mod service;
+mod spare_connections;
 mod tunnels;
 mod write_behind;
 

@@ -10,8 +10,7 @@
 //! 2. This node waits until it has applied that entry ([`ApplicationService::until_applied`]).
 //! 3. It waits until the application has finished starting, stopping or moving ([`is_at_rest`]), and returns its status.
 //!
-//! The requests of guards go to [`Guards`]. The end of this file converts the replicated state into the types of the
-//! API.
+//! The requests of guards go to [`Guards`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -22,13 +21,14 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::coordinator::Coordinator;
+use super::describe::{describe_application, describe_history, describe_operation};
 use super::guards::Guards;
 use super::leadership::follow_writes;
 use super::logs::{NamedLogRequest, read_log};
 use super::messages::{ActionRequest, ChangeCommitted, DrainRequest, StepRequest, unavailable};
 use super::restart::RestartRequest;
 use super::reverting::revert_abandoned;
-use super::tunnels::SpareConnections;
+use super::spare_connections::SpareConnections;
 use super::{exec, tunnels};
 use crate::approvals::ApprovalStore;
 use crate::health::HealthView;
@@ -42,12 +42,11 @@ use litefs_py_base::applications::{
 use litefs_py_base::approvals::Approvals;
 use litefs_py_base::engine::{BoxedFuture, SafetyProblem};
 use litefs_py_base::releases::{
-    OperationAction, OperationRequest, OperationStatus, Release, ReleaseHistory,
+    OperationAction, OperationRequest, OperationStatus, ReleaseHistory,
 };
 use litefs_py_base::root_ticket::RootTicket;
 use litefs_py_files::Files;
-use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Operation, Worker};
-use litefs_py_members::MemberList;
+use litefs_py_logic::cluster::applications::{Application, Applications, Goal, Worker};
 use litefs_py_mesh::{Connection, HandlerError, StreamHandler};
 
 type Result<T> = std::result::Result<T, ApplicationError>;
@@ -169,7 +168,7 @@ impl ApplicationService {
 
     /// Records a step of an operation that another node has sent to this one as its leader.
     pub async fn operate_as_leader(&self, request: &StepRequest) -> Result<ChangeCommitted> {
-        self.coordinator.handle_step(request).await
+        self.coordinator.handle_operation_step(request).await
     }
 
     fn port_of(&self, name: &str) -> Option<u16> {
@@ -222,7 +221,7 @@ impl ApplicationService {
             && application.goal == Goal::Stop
             && !application.is_granted()
         {
-            self.guards()?.close_epoch(&application.options.directory).await?;
+            self.guards()?.fence_late_writes(&application.options.directory).await?;
         }
         Ok(self.describe(&applications, name).ok())
     }
@@ -242,7 +241,7 @@ impl ApplicationService {
 
     /// Records one step of an operation, for its worker. The step `Pause` stops the application. It also waits until
     /// that has happened, so that the worker can change the application's data.
-    async fn take_step(
+    async fn record_operation_step(
         &self,
         name: &str,
         request: OperationRequest,
@@ -261,7 +260,7 @@ impl ApplicationService {
         let worker = Worker { node: self.context.peers.own_id(), number: worker };
         let committed = self
             .coordinator
-            .send_step(&StepRequest { name: name.to_owned(), worker, action })
+            .send_operation_step(&StepRequest { name: name.to_owned(), worker, action })
             .await?;
         self.until_applied(committed, deadline).await?;
         let has_stopped = |applications: &Applications| {
@@ -274,7 +273,7 @@ impl ApplicationService {
                 timeout_at(deadline, self.coordinator.until(has_stopped)).await
             && let Some(stopped) = applications.get(name)
         {
-            self.guards()?.close_epoch(&stopped.options.directory).await?;
+            self.guards()?.fence_late_writes(&stopped.options.directory).await?;
         }
         Ok(api::Applications::history(self, name))
     }
@@ -384,7 +383,7 @@ impl api::Applications for ApplicationService {
         request: OperationRequest,
         wait_max: Duration,
     ) -> BoxedFuture<'a, Result<ReleaseHistory>> {
-        Box::pin(self.take_step(name, request, wait_max))
+        Box::pin(self.record_operation_step(name, request, wait_max))
     }
 
     fn drain<'a>(
@@ -509,75 +508,5 @@ impl StreamHandler for ApplicationService {
                 let _ = tunnels::serve(&self.coordinator, guards, connection).await;
             }
         })
-    }
-}
-
-/// Converts an application's replicated state into its status. `proven_on` and `machines` stay empty, because the
-/// module `safety` fills them from the members' reports.
-fn describe_application(
-    applications: &Applications,
-    name: &str,
-    application: &Application,
-    members: &MemberList,
-    port: Option<u16>,
-) -> ApplicationStatus {
-    let name_of = |node: &NodeId| members.name_of(*node);
-    let failure = application.last_failure.as_ref();
-    let newest_release =
-        applications.history(name).and_then(|history| history.all_releases().next_back());
-    ApplicationStatus {
-        name: name.to_owned(),
-        state: application.state(),
-        node: application.holder().as_ref().map(name_of),
-        epoch: application.active_grant().map(|grant| grant.epoch),
-        grants: application.grants,
-        guards: application.guards.keys().map(name_of).collect(),
-        standbys: applications.standbys(application).iter().map(name_of).collect(),
-        version: application.version.clone(),
-        failure: failure.map(|(node, why)| format!("on {}, {why}", name_of(node))),
-        options: application.options.clone(),
-        port,
-        index: application.index,
-        proven_on: Vec::new(),
-        machines: BTreeMap::new(),
-        // `software` may be a command line with secrets, so only the history shows it.
-        release: newest_release
-            .map(|release| Release { software: String::new(), ..release.clone() }),
-        operation: applications
-            .operation(name)
-            .map(|operation| describe_operation(operation, members)),
-        is_halted: application.goal == Goal::Halt,
-        instances: applications
-            .instance_statuses(name)
-            .map(|by_node| by_node.iter().map(|(node, status)| (name_of(node), *status)).collect()),
-    }
-}
-
-fn describe_operation(operation: &Operation, members: &MemberList) -> OperationStatus {
-    OperationStatus {
-        release: operation.release.number,
-        kind: operation.release.kind,
-        phase: operation.phase,
-        node: operation.release.node.clone(),
-        worker: operation.worker.map(|worker| members.name_of(worker.node)),
-        definition: operation.offer.as_ref().map(|offer| offer.definition.clone()),
-        fetched: operation.fetched.iter().map(|node| members.name_of(*node)).collect(),
-        before: operation.before,
-        trouble: operation.obstacle(),
-    }
-}
-
-fn describe_history(
-    applications: &Applications,
-    name: &str,
-    members: &MemberList,
-) -> ReleaseHistory {
-    let history = applications.history(name);
-    ReleaseHistory {
-        releases: history.iter().flat_map(|history| history.all_releases()).cloned().collect(),
-        saved: history.map_or_default(|history| history.saved.clone()),
-        operation: applications
-            .operation(name)
-            .map(|operation| describe_operation(operation, members)),
     }
 }

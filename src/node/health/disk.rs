@@ -7,20 +7,19 @@
 //!
 //! [`Traffic`] tells a disk that other programs keep busy from one that is failing.
 
-use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use std::{fs, io};
 
 use parking_lot::Mutex;
 
+use super::traffic::Traffic;
 use crate::parts::NodeContext;
 use litefs_py_base::engine::DiskCondition;
-use litefs_py_base::procfs::{mounts, own_disk_bytes};
 use litefs_py_base::report::size;
 use litefs_py_blocks::{RESERVE_BYTES, reserve_on};
 use litefs_py_mount::MountWatch;
@@ -68,11 +67,11 @@ pub struct DiskWatch {
     /// succeeded. The lock is held during a probe, so a disk that hangs blocks only one thread.
     must_write: Arc<tokio::sync::Mutex<bool>>,
     /// The error or the lack of room that the last probe found.
-    fault: Mutex<Option<String>>,
+    probe_fault: Mutex<Option<String>>,
     is_mount_stuck: AtomicBool,
     /// Whether other programs are transferring much data.
     is_busy: AtomicBool,
-    last_check: Mutex<FaultState>,
+    last_change: Mutex<FaultState>,
 }
 
 /// Whether the node had a fault when that was last checked, and since when that has been so.
@@ -94,10 +93,10 @@ impl DiskWatch {
             raft: Arc::clone(&context.raft),
             probe_timer: SyncTimer::default(),
             must_write: Arc::default(),
-            fault: Mutex::default(),
+            probe_fault: Mutex::default(),
             is_mount_stuck: AtomicBool::new(false),
             is_busy: AtomicBool::new(false),
-            last_check: Mutex::new(FaultState { has_fault: false, since: Instant::now() }),
+            last_change: Mutex::new(FaultState { has_fault: false, since: Instant::now() }),
         }
     }
 
@@ -110,7 +109,7 @@ impl DiskWatch {
             && Duration::from_millis(condition.sync_ms) < BUSY_SYNC_TIME_MAX;
         if is_excused {
             // This replaces the fault "slow" by what the last probe has found, which is usually nothing.
-            condition.fault.clone_from(&self.fault.lock());
+            condition.fault.clone_from(&self.probe_fault.lock());
         }
         condition
     }
@@ -122,7 +121,7 @@ impl DiskWatch {
         let sync_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
         let slowness =
             || format!("its disk takes {:.1} s or more for a sync", latency.as_secs_f64());
-        let mut condition = DiskCondition { sync_ms, fault: self.fault.lock().clone() };
+        let mut condition = DiskCondition { sync_ms, fault: self.probe_fault.lock().clone() };
         if condition.is_slow() {
             condition.fault = Some(slowness());
         }
@@ -134,8 +133,8 @@ impl DiskWatch {
 
     /// Returns this node's fault or `None`, and the time since a fault last appeared or ended. Such a change is noticed
     /// only in this call, which the task that gives up the leadership ([`super::Handover`]) makes twice a second.
-    pub fn steady_fault(&self) -> (Option<String>, Duration) {
-        let mut last = self.last_check.lock();
+    pub fn fault_with_age(&self) -> (Option<String>, Duration) {
+        let mut last = self.last_change.lock();
         let fault = self.condition().fault;
         if last.has_fault != fault.is_some() {
             *last = FaultState { has_fault: fault.is_some(), since: Instant::now() };
@@ -186,7 +185,7 @@ impl DiskWatch {
         let this = Arc::clone(self);
         let inspect = move || {
             let fault = this.find_fault(&mut must_write);
-            *this.fault.lock() =
+            *this.probe_fault.lock() =
                 fault.unwrap_or_else(|error| Some(format!("its disk fails: {error}")));
         };
         // It fails only when the node stops.
@@ -239,90 +238,6 @@ fn probe(path: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Even a slow SD card transfers this much, and a failing disk does not.
-const BUSY_BYTES_PER_SECOND: u128 = 1 << 20;
-
-/// The traffic is averaged over this time, because a card pauses while it erases.
-const WINDOW: Duration = Duration::from_secs(4);
-
-/// The kernel counts in this unit on every device (`Documentation/block/stat.rst`).
-const SECTOR_BYTES: u64 = 512;
-
-/// Tells a disk that is busy with the work of other programs from one that is failing, by how much it transfers.
-pub struct Traffic {
-    /// The statistics of the whole device. There are none for a file system such as tmpfs or ZFS.
-    statistics: Option<PathBuf>,
-    /// The samples of the last [`WINDOW`], oldest first.
-    samples: VecDeque<Sample>,
-}
-
-/// The bytes transferred so far by the whole device, and by this process.
-struct Sample {
-    at: Instant,
-    device_bytes: u64,
-    own_bytes: u64,
-}
-
-/// Finds the sysfs file with the statistics of the block device that holds `path`.
-fn statistics_of(path: &Path) -> Option<PathBuf> {
-    let by_number = |device: u64| {
-        let name = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-        Path::new("/sys/dev/block").join(name).canonicalize().ok()
-    };
-    // The files of btrfs have no real device number.
-    let by_source = || {
-        let path = path.canonicalize().ok()?;
-        let above = mounts().ok()?.into_iter().filter(|mount| path.starts_with(&mount.point));
-        let mount = above.max_by_key(|mount| mount.point.as_os_str().len())?;
-        by_number(fs::metadata(mount.source).ok()?.rdev())
-    };
-    // Other programs may use other partitions, so a partition is replaced by its whole device.
-    let device = by_number(path.metadata().ok()?.dev()).or_else(by_source)?;
-    let whole = if device.join("partition").exists() { device.parent()? } else { &device };
-    Some(whole.join("stat"))
-}
-
-/// Reads how many bytes a device has transferred. The third field of its statistics has the sectors that were read, and
-/// the seventh those that were written.
-fn device_bytes(statistics: &Path) -> Option<u64> {
-    let text = fs::read_to_string(statistics).ok()?;
-    let sectors = |field: usize| text.split_whitespace().nth(field)?.parse::<u64>().ok();
-    Some((sectors(2)? + sectors(6)?) * SECTOR_BYTES)
-}
-
-impl Traffic {
-    pub fn for_path(path: &Path) -> Self {
-        Self { statistics: statistics_of(path), samples: VecDeque::new() }
-    }
-
-    /// Takes a sample, and returns whether other programs keep the disk busy. It never waits for the disk.
-    pub fn sample(&mut self) -> bool {
-        let Some(device_bytes) = self.statistics.as_deref().and_then(device_bytes) else {
-            return false;
-        };
-        self.add(Sample {
-            at: Instant::now(),
-            device_bytes,
-            own_bytes: own_disk_bytes().unwrap_or_default(),
-        })
-    }
-
-    /// Stores a sample, and returns whether other programs have transferred more than [`BUSY_BYTES_PER_SECOND`] since
-    /// the start of the window. The newest sample that is at least [`WINDOW`] old is kept as that start.
-    fn add(&mut self, now: Sample) -> bool {
-        while self.samples.get(1).is_some_and(|next| now.at - next.at >= WINDOW) {
-            self.samples.pop_front();
-        }
-        let is_busy = self.samples.front().is_some_and(|first| {
-            let all = now.device_bytes.saturating_sub(first.device_bytes);
-            let others = all.saturating_sub(now.own_bytes.saturating_sub(first.own_bytes));
-            u128::from(others) * 1000 > BUSY_BYTES_PER_SECOND * (now.at - first.at).as_millis()
-        });
-        self.samples.push_back(now);
-        is_busy
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -335,20 +250,5 @@ mod tests {
         probe(file.path()).unwrap();
         assert_eq!(std::fs::read(&file).unwrap(), b"identity");
         assert_eq!(file.path().metadata().unwrap().modified().unwrap(), std::time::UNIX_EPOCH);
-    }
-
-    #[test]
-    fn only_the_recent_traffic_of_other_programs_makes_a_disk_busy() {
-        let mut traffic = Traffic { statistics: None, samples: VecDeque::new() };
-        let began = Instant::now();
-        let mut is_busy = |second: u64, device_mib: u64, own_mib: u64| {
-            let at = began + Duration::from_secs(second);
-            traffic.add(Sample { at, device_bytes: device_mib << 20, own_bytes: own_mib << 20 })
-        };
-        assert!(!is_busy(0, 0, 0));
-        assert!(!is_busy(1, 15, 15), "the node itself has written that");
-        assert!(is_busy(2, 30, 15));
-        assert!(is_busy(4, 30, 15), "the card may be erasing");
-        assert!(!is_busy(7, 30, 15));
     }
 }

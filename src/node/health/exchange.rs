@@ -2,15 +2,15 @@
 //!
 //! [`HealthExchange`] runs one long poll for each member. A response has a *stamp*, which is a hash of the member's
 //! health. The next request carries that stamp, and the member holds it until its health changes or [`HOLD_TIME`] has
-//! passed. Each response has these effects:
+//! passed. Each result is a [`HealthSample`], which has these effects:
 //!
 //! - It goes into the [`HealthView`], from which the rest of the node reads.
 //! - It tells the *arbiter*, the part of the leader that hands out the databases' write locks, how long to keep the
 //!   member's locks if it disappears. A member whose disk has stalled loses them at once.
 //! - [`Comparison`] checks that the member has the same data as this node.
 //!
-//! For `litefs-py member can-stop`, [`HealthExchange::check_stop`] asks all members for a fresh self-test instead,
-//! which is the request [`HealthRequest::Exercise`].
+//! Before a restart, a change of the settings or the stop of a member, the next poll would come too late. So the methods
+//! for those call all members at once.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,32 +20,30 @@ use futures::future::join_all;
 use serde_json::Value;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use super::comparison::Comparison;
 use super::messages::{
-    HOLD_TIME, Health, HealthCall, HealthRequest, HealthResponse, NodeInfoCall, NodeInfoMessage,
-    RestartSupport,
+    HOLD_TIME, HealthCall, HealthRequest, NodeInfoCall, NodeInfoMessage, RestartSupport,
 };
 use super::own::OwnHealth;
+use super::sample::{ANSWER_TIMEOUT, HealthSample};
 use super::view::HealthView;
 use crate::cluster_settings::ClusterSettings;
 use crate::parts::NodeContext;
-use crate::safety::{Clock, Conditions, MemberHealth, NoCondition, check_stop};
+use crate::safety::{ClusterHealth, MemberHealth, UnknownBecause, check_stop};
 use litefs_py_api::Engine;
 use litefs_py_base::NodeId;
-use litefs_py_base::engine::{DataDifference, DiskCondition, StopCheck};
+use litefs_py_base::engine::{DiskCondition, StopCheck};
 use litefs_py_config::ChangeError;
-use litefs_py_logic::cluster::{CRASH_RETURN_TIME, Fingerprint, Positions, RETURN_TIME};
-use litefs_py_mesh::{Call, PeerEvent, calls};
+use litefs_py_logic::cluster::{CRASH_RETURN_TIME, RETURN_TIME};
+use litefs_py_mesh::{Call, PeerEvent};
 
 /// How often new members are looked for.
 const MEMBERS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The pause before a member is asked again that has not answered.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// A member counts as silent if its response takes longer, apart from the time for a long poll or a self-test.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// How long a restart waits for the other nodes to acknowledge its announcement.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -58,53 +56,6 @@ pub struct HealthExchange {
     /// Changes the settings that all nodes share.
     settings: Arc<ClusterSettings>,
     pub comparison: Comparison,
-}
-
-/// The outcome of one request for a member's health.
-struct HealthSample {
-    /// What this node keeps of the member's health.
-    member: MemberHealth,
-    /// The member's facts as it has sent them. Their field `standing` is `None` if the member has not answered.
-    message: NodeInfoMessage,
-    /// The stamp for the next long poll. `None` if the member has not answered.
-    stamp: Option<u64>,
-    /// The member's last log entry, with a digest of its databases. `None` if the member has not answered.
-    data: Option<Fingerprint>,
-}
-
-impl HealthSample {
-    fn unanswered(why: NoCondition) -> Self {
-        let member = MemberHealth::unknown(why);
-        Self { member, message: NodeInfoMessage::default(), stamp: None, data: None }
-    }
-
-    /// `took` is the duration of the call. If the member's health has not changed, the response leaves it out, and it is
-    /// taken from the `last` sample.
-    fn from_response(response: HealthResponse, took: Duration, last: Option<Self>) -> Self {
-        let last =
-            last.map(|last| Health { message: last.message, condition: last.member.condition });
-        let round_trip = took.saturating_sub(Duration::from_millis(response.held_ms));
-        // A response that was delayed, such as by a pause of this process, does not tell the current health or time.
-        if round_trip >= ANSWER_TIMEOUT {
-            return Self::unanswered(NoCondition::NoAnswer);
-        }
-        let Some(Health { message, condition }) = response.health.or(last) else {
-            return Self::unanswered(NoCondition::NoAnswer);
-        };
-        let mut disk = message.standing.as_ref().map(|standing| standing.disk.clone());
-        // The sync time changes constantly, so each response has it beside the health.
-        if let Some(disk) = &mut disk {
-            disk.sync_ms = response.sync_ms;
-        }
-        let member = MemberHealth {
-            condition,
-            disk,
-            round_trip: Some(round_trip),
-            clock: Some(Clock::at(response.unix_ms)),
-            witness_clock: response.witness_unix_ms.map(Clock::at),
-        };
-        Self { member, message, stamp: Some(response.stamp), data: Some(response.data) }
-    }
 }
 
 impl HealthExchange {
@@ -149,7 +100,7 @@ impl HealthExchange {
                 () = self.follow_connection(node), if self.context.peers.is_up(node) => {}
             }
             // A response holds only for its connection, because the member may come back with an empty disk.
-            self.view.note(node, MemberHealth::unknown(NoCondition::NoAnswer), None);
+            self.view.note(node, MemberHealth::unknown(UnknownBecause::NoAnswer), None);
         }
     }
 
@@ -157,12 +108,11 @@ impl HealthExchange {
     async fn follow_connection(&self, node: NodeId) {
         let mut last: Option<HealthSample> = None;
         loop {
-            let stamp = last.as_ref().and_then(|last| last.stamp);
-            let sample =
-                self.ask(node, stamp.map_or(HealthRequest::Now, HealthRequest::Change), last).await;
+            let request = last.as_ref().map_or(HealthRequest::Now, HealthSample::next_request);
+            let sample = self.ask(node, request, last).await;
             self.apply_sample(node, &sample).await;
-            if sample.stamp.is_none() {
-                sleep(POLL_INTERVAL).await;
+            if sample.answer.is_none() {
+                sleep(RETRY_DELAY).await;
             }
             last = Some(sample);
         }
@@ -176,7 +126,7 @@ impl HealthExchange {
         last: Option<HealthSample>,
     ) -> HealthSample {
         if !self.context.peers.is_up(node) {
-            return HealthSample::unanswered(NoCondition::Unreachable);
+            return HealthSample::unanswered(UnknownBecause::Unreachable);
         }
         let sent = Instant::now();
         let answer = if node == self.context.peers.own_id() {
@@ -193,37 +143,39 @@ impl HealthExchange {
 
     /// Records a sample, and acts on it.
     async fn apply_sample(&self, node: NodeId, sample: &HealthSample) {
-        self.view.note(node, sample.member.clone(), sample.message.standing.clone());
+        let answer = sample.answer.as_ref();
+        let info = answer.and_then(|answer| answer.envelope.info.clone());
+        self.view.note(node, sample.member.clone(), info);
         // The member's free space may have changed, and with it how large the cluster's files may grow.
-        self.own.limit_files();
+        self.own.update_file_size_limit();
         let is_stalled = sample.member.disk.as_ref().is_some_and(DiskCondition::is_stalled);
         if is_stalled && !self.view.disk.condition().is_slow() {
-            // The member still answers, but it can finish no transaction, and so would never return its write locks. If
-            // this node's own disk is slow too, they are left alone.
+            // The member still answers, but it can finish no transaction, and so would never release its write locks. So
+            // it is treated as unreachable, unless this node's own disk is slow too.
             self.context.arbiter.handle_unreachable_node(node);
         }
-        self.update_return_time(node, &sample.message);
-        if let Some(data) = sample.data {
-            self.comparison.compare(node, data).await;
+        if let Some(answer) = answer {
+            self.update_lock_grace_period(node, &answer.envelope);
+            self.comparison.compare(node, answer.fingerprint).await;
         }
     }
 
     /// Tells the arbiter how long to keep a node's write locks for its next daemon, if the present one ends.
-    pub fn update_return_time(&self, node: NodeId, message: &NodeInfoMessage) {
-        if let Some(standing) = &message.standing {
-            let return_time = match standing.restart {
+    pub fn update_lock_grace_period(&self, node: NodeId, message: &NodeInfoMessage) {
+        if let Some(info) = &message.info {
+            let grace_period = match info.restart {
                 RestartSupport::Impossible => Duration::ZERO,
                 RestartSupport::Possible => CRASH_RETURN_TIME,
                 RestartSupport::Announced => RETURN_TIME,
             };
-            self.context.arbiter.set_return_time(node, return_time);
+            self.context.arbiter.set_return_time(node, grace_period);
         }
     }
 
     /// Asks the others to keep this node's write locks for the next daemon. It is called just before a restart.
     pub async fn announce_restart(&self) {
         self.own.begin_restart();
-        let message = self.own.message();
+        let message = self.own.node_info_message();
         let others =
             self.context.peers.others().into_iter().filter(|node| self.context.peers.is_up(*node));
         let tell =
@@ -241,27 +193,18 @@ impl HealthExchange {
 
     /// Decides whether the cluster can do without the member `name`. With `wipe`, that member will also lose its data.
     /// All members test themselves first, so that a stop never relies on one that was just wiped or cannot write.
-    /// Returns `None` if there is no such member.
+    /// Returns `None` if this node's list of members is current, and has no such member.
     pub async fn check_stop(
         &self,
         engine: &dyn Engine,
         name: &str,
         wipe: bool,
     ) -> Option<StopCheck> {
-        let conditions = self.ask_all(HealthRequest::Exercise).await;
+        let conditions = self.ask_all(HealthRequest::SelfTest).await;
         let status = engine.status();
         let member = status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name));
-        // Unless this node is ready and the voters are stable, its lists of members and applications may be out of
-        // date.
-        // `doubt` then says why, and the stop is refused for that reason alone.
-        let doubt = match conditions.ready(&status.name) {
-            Err(why) => Some(why),
-            Ok(_) if self.context.raft.membership().borrow().joint => {
-                Some("the voters are changing".to_owned())
-            }
-            Ok(_) => None,
-        };
-        Some(match doubt {
+        let refusal = self.why_status_may_be_stale(&conditions, &status.name);
+        Some(match refusal {
             Some(why) => StopCheck {
                 reasons: vec![why],
                 problems: status.safety.problems,
@@ -271,8 +214,23 @@ impl HealthExchange {
         })
     }
 
+    /// Unless this node is ready and the voters are stable, its lists of members and applications may be out of date.
+    fn why_status_may_be_stale(
+        &self,
+        conditions: &ClusterHealth,
+        own_name: &str,
+    ) -> Option<String> {
+        match conditions.ready(own_name) {
+            Err(why) => Some(why),
+            Ok(_) if self.context.raft.membership().borrow().joint => {
+                Some("the voters are changing".to_owned())
+            }
+            Ok(_) => None,
+        }
+    }
+
     /// Sends a request to all members at once, this node included, and returns their health by name.
-    async fn ask_all(&self, request: HealthRequest) -> Conditions {
+    async fn ask_all(&self, request: HealthRequest) -> ClusterHealth {
         let ask = async |node: NodeId, name: String| {
             let sample = self.ask(node, request, None).await;
             if node != self.context.peers.own_id() {
@@ -283,7 +241,7 @@ impl HealthExchange {
         let known = self.context.peers.known();
         let asked: Vec<_> =
             known.members.iter().map(|(id, member)| ask(*id, member.name.clone())).collect();
-        Conditions(join_all(asked).await.into_iter().collect())
+        ClusterHealth(join_all(asked).await.into_iter().collect())
     }
 }
 
@@ -295,61 +253,5 @@ pub async fn connection_change(events: &mut Receiver<PeerEvent>, node: NodeId) {
             Ok(_) | Err(RecvError::Lagged(_)) => return,
             Err(RecvError::Closed) => std::future::pending().await,
         }
-    }
-}
-
-calls! {
-    /// Asks a node for the last transaction number and the checksum of each of its databases.
-    pub PositionsCall = 93: Postcard<()> => Postcard<Positions>;
-}
-
-/// How long this node may take to reach a member's entry. If it lags more, the member makes the comparison.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-const POSITIONS_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Compares a member's data with this node's, whenever the member answers. Otherwise two nodes with different rows
-/// would both look healthy.
-pub struct Comparison {
-    context: Arc<NodeContext>,
-    view: Arc<HealthView>,
-}
-
-impl Comparison {
-    pub(super) fn new(context: &Arc<NodeContext>, view: &Arc<HealthView>) -> Self {
-        Self { context: Arc::clone(context), view: Arc::clone(view) }
-    }
-
-    /// Answers a [`PositionsCall`].
-    pub fn positions(&self) -> Positions {
-        Positions::from_state(&self.context.raft.state())
-    }
-
-    /// Compares a member's digest of its databases with this node's digest at the same log entry, and logs when a
-    /// difference appears or ends. Nothing changes if this node has no digest for that entry.
-    pub(super) async fn compare(&self, node: NodeId, theirs: Fingerprint) {
-        let mut applied = self.context.raft.applied();
-        // Wait briefly until this node has applied the member's entry. After a timeout, `agrees_with` returns `None`.
-        let reached =
-            applied.wait_for(|ours| ours.is_some_and(|entry| entry.index >= theirs.entry.index));
-        let _in_time = timeout(CATCH_UP_TIMEOUT, reached).await.is_ok();
-        let Some(agrees) = self.context.raft.agrees_with(theirs) else { return };
-        let difference = if agrees { None } else { Some(self.describe(node).await) };
-        if self.view.note_difference(node, difference.clone()) {
-            if let Some(difference) = difference {
-                tracing::error!("{difference}");
-            } else {
-                tracing::info!(
-                    node = self.context.peers.name_of(node),
-                    "its data equals this node's again"
-                );
-            }
-        }
-    }
-
-    /// Finds out which databases differ. The list stays empty if the member does not answer.
-    async fn describe(&self, node: NodeId) -> DataDifference {
-        let theirs = PositionsCall::call(&self.context.peers, node, &(), POSITIONS_TIMEOUT).await;
-        let databases = theirs.map_or_default(|theirs| self.positions().differences(&theirs));
-        self.view.difference_from(node, databases)
     }
 }

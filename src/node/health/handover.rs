@@ -33,7 +33,7 @@ impl Handover {
         let mut is_logged = false;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let (fault, steady_for) = self.health.disk.steady_fault();
+            let (fault, steady_for) = self.health.disk.fault_with_age();
             let Some(fault) = fault else {
                 if std::mem::take(&mut is_logged) {
                     tracing::info!("this node is fit again");

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::safety::{Condition, NoCondition};
+use crate::safety::{Condition, UnknownBecause};
 use litefs_py_base::engine::DiskCondition;
 use litefs_py_logic::cluster::Fingerprint;
 use litefs_py_mesh::calls;
@@ -24,7 +24,7 @@ calls! {
 pub const HOLD_TIME: Duration = Duration::from_secs(4);
 
 /// The stamp counts a node's capacity in steps of this size, so that small changes do not end a long poll.
-const ROOM_STEP_BYTES: u64 = 256 << 10;
+const CAPACITY_STEP_BYTES: u64 = 256 << 10;
 
 /// When and how thoroughly a node is to answer with its health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,10 +32,12 @@ pub enum HealthRequest {
     /// Answer at once.
     Now,
     /// Answer when the health no longer has this stamp, or after [`HOLD_TIME`].
-    Change(u64),
+    #[serde(rename = "Change")]
+    WaitForChange(u64),
     /// Run a self-test first: catch up with the log, write to the disk, make the witness write, and read the backup's
     /// targets.
-    Exercise,
+    #[serde(rename = "Exercise")]
+    SelfTest,
 }
 
 /// The response to a [`HealthCall`]. The fields beside `health` change all the time, so each response has them.
@@ -53,14 +55,16 @@ pub struct HealthResponse {
     /// The time by the clock of the witness, if the cluster has one that votes. That is the third voter of two nodes.
     pub witness_unix_ms: Option<i64>,
     /// Its last log entry, with a digest of its databases at that entry.
-    pub data: Fingerprint,
+    #[serde(rename = "data")]
+    pub fingerprint: Fingerprint,
 }
 
 /// The part of a node's health that is sent only when it has changed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Health {
-    pub message: NodeInfoMessage,
-    pub condition: Result<Condition, NoCondition>,
+    #[serde(rename = "message")]
+    pub envelope: NodeInfoMessage,
+    pub condition: Result<Condition, UnknownBecause>,
 }
 
 impl Health {
@@ -68,9 +72,9 @@ impl Health {
     /// it, so the hash need not be stable between releases.
     pub fn stamp(&self) -> u64 {
         let mut health = self.clone();
-        if let Some(NodeInfo { room, disk, .. }) = &mut health.message.standing {
-            if let Some(room) = room {
-                room.tree_bytes_max /= ROOM_STEP_BYTES;
+        if let Some(NodeInfo { capacity, disk, .. }) = &mut health.envelope.info {
+            if let Some(capacity) = capacity {
+                capacity.tree_bytes_max /= CAPACITY_STEP_BYTES;
             }
             disk.sync_ms = 0;
         }
@@ -89,8 +93,9 @@ calls! {
 /// The envelope in which a [`NodeInfo`] is sent.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct NodeInfoMessage {
-    /// The sender's facts. `None` if the node only asks, or has not answered.
-    pub standing: Option<NodeInfo>,
+    /// The sender's facts. `None` if the node only asks.
+    #[serde(rename = "standing")]
+    pub info: Option<NodeInfo>,
     /// This is always empty, and is sent only because release 0.5.0 requires the field.
     #[serde(default)]
     pub settings: serde_json::Map<String, serde_json::Value>,
@@ -106,7 +111,8 @@ pub struct NodeInfo {
     #[serde(rename = "successor")]
     pub restart: RestartSupport,
     /// `None` if the file system does not report its size.
-    pub room: Option<Capacity>,
+    #[serde(rename = "room")]
+    pub capacity: Option<Capacity>,
     pub disk: DiskCondition,
 }
 
@@ -136,25 +142,25 @@ mod tests {
     use super::*;
 
     fn stamp(change: fn(&mut NodeInfo, &mut Condition)) -> u64 {
-        let mut standing = NodeInfo {
+        let mut info = NodeInfo {
             digests: BTreeMap::new(),
             has_files: true,
             restart: RestartSupport::Possible,
-            room: Some(Capacity { tree_bytes_max: 1 << 30, is_exhausted: false }),
+            capacity: Some(Capacity { tree_bytes_max: 1 << 30, is_exhausted: false }),
             disk: DiskCondition { sync_ms: 3, fault: None },
         };
         let mut condition = Condition::default();
-        change(&mut standing, &mut condition);
-        let message = NodeInfoMessage { standing: Some(standing), ..NodeInfoMessage::default() };
-        Health { message, condition: Ok(condition) }.stamp()
+        change(&mut info, &mut condition);
+        let envelope = NodeInfoMessage { info: Some(info), ..NodeInfoMessage::default() };
+        Health { envelope, condition: Ok(condition) }.stamp()
     }
 
     #[test]
     fn a_fault_is_news_and_noise_is_not() {
         let usual = stamp(|_, _| {});
         assert_eq!(usual, stamp(|it, _| it.disk.sync_ms = 9));
-        assert_eq!(usual, stamp(|it, _| it.room.as_mut().unwrap().tree_bytes_max += 4096));
-        assert_ne!(usual, stamp(|it, _| it.room.as_mut().unwrap().tree_bytes_max -= 1 << 20));
+        assert_eq!(usual, stamp(|it, _| it.capacity.as_mut().unwrap().tree_bytes_max += 4096));
+        assert_ne!(usual, stamp(|it, _| it.capacity.as_mut().unwrap().tree_bytes_max -= 1 << 20));
         assert_ne!(usual, stamp(|it, _| it.disk.fault = Some("full".into())));
         assert_ne!(usual, stamp(|_, it| it.blocks.missing_bytes = 1));
     }

@@ -17,6 +17,7 @@
 //!   on a hung disk while two sound machines stand by, or circles through machines that are all slow.
 
 mod capacity;
+mod comparison;
 mod container;
 mod disk;
 mod exchange;
@@ -26,11 +27,13 @@ mod messages;
 mod own;
 mod reader;
 mod reports;
+mod sample;
 mod targets;
+mod traffic;
 mod view;
 
+pub use comparison::PositionsCall;
 pub use container::{ContainerProblems, application_problem, is_application_problem};
-pub use exchange::PositionsCall;
 pub use exchange::{HealthExchange, connection_change};
 pub use handover::Handover;
 pub use messages::{HealthCall, NodeInfoCall};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::own::OwnHealth;
-use crate::safety::NoCondition;
+use crate::safety::UnknownBecause;
 use litefs_py_base::NodeId;
 use litefs_py_base::console::{NodeReport, ReportedNode};
 use litefs_py_base::engine::DatabaseStatus;
@@ -32,12 +32,12 @@ pub async fn collect_reports(peers: &Peers, own: &OwnHealth) -> Vec<ReportedNode
         } else if peers.is_up(node) {
             Ok(ReportCall::call(peers, node, &(), ANSWER_TIMEOUT).await?)
         } else {
-            Err(NoCondition::Unreachable)
+            Err(UnknownBecause::Unreachable)
         }
     };
     let one = async |node: NodeId, name: String| {
         let report = tokio::time::timeout(ANSWER_TIMEOUT, ask(node)).await;
-        let report = report.unwrap_or(Err(NoCondition::NoAnswer));
+        let report = report.unwrap_or(Err(UnknownBecause::NoAnswer));
         let error = report.as_ref().err().map(ToString::to_string);
         ReportedNode { name, error, report: report.ok() }
     };
@@ -46,9 +46,9 @@ pub async fn collect_reports(peers: &Peers, own: &OwnHealth) -> Vec<ReportedNode
     join_all(asked).await
 }
 
-pub async fn own_report(own: &OwnHealth) -> Result<NodeReport, NoCondition> {
-    let engine = own.engine().ok_or_else(|| NoCondition::failed("it does not serve yet"))?;
-    let diverged = engine.diverged().await.map_err(NoCondition::failed)?;
+pub async fn own_report(own: &OwnHealth) -> Result<NodeReport, UnknownBecause> {
+    let engine = own.engine().ok_or_else(|| UnknownBecause::failed("it does not serve yet"))?;
+    let diverged = engine.diverged().await.map_err(UnknownBecause::failed)?;
     // With thousands of databases, this would block the runtime's thread for longer than Raft can wait.
     let report = tokio::task::spawn_blocking(move || {
         let machine = engine.metrics().machine;
@@ -64,7 +64,7 @@ pub async fn own_report(own: &OwnHealth) -> Result<NodeReport, NoCondition> {
             diverged,
         }
     });
-    report.await.map_err(NoCondition::failed)
+    report.await.map_err(UnknownBecause::failed)
 }
 
 /// Keeps the databases whose write lock is held or wanted, with the most contended ones first.

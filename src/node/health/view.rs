@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::disk::DiskWatch;
 use super::messages::{Capacity, NodeInfo};
 use crate::parts::NodeContext;
-use crate::safety::{Conditions, MemberHealth, NoCondition};
+use crate::safety::{ClusterHealth, MemberHealth, UnknownBecause};
 use litefs_py_base::engine::{ConfigDifference, DataDifference, DiskCondition};
 use litefs_py_base::{DatabaseName, NodeId};
 
@@ -75,12 +75,12 @@ impl HealthView {
     /// Returns a member's health. It is unknown if the member is unreachable, or has not reported lately.
     pub fn member(&self, node: NodeId) -> MemberHealth {
         if !self.context.peers.is_up(node) {
-            return MemberHealth::unknown(NoCondition::Unreachable);
+            return MemberHealth::unknown(UnknownBecause::Unreachable);
         }
         let last = self.members.lock().get(&node).and_then(|member| member.health.clone());
         let mut health = match last {
             Some((health, at)) if at.elapsed() < REPORT_AGE_MAX => health,
-            _ => MemberHealth::unknown(NoCondition::NoAnswer),
+            _ => MemberHealth::unknown(UnknownBecause::NoAnswer),
         };
         if node == self.context.peers.own_id() {
             health.disk = Some(self.disk.condition());
@@ -94,9 +94,9 @@ impl HealthView {
     }
 
     /// Returns the health of all members, by name.
-    pub fn conditions(&self) -> Conditions {
+    pub fn conditions(&self) -> ClusterHealth {
         let known = self.context.peers.known();
-        Conditions(
+        ClusterHealth(
             known
                 .members
                 .iter()
@@ -106,8 +106,8 @@ impl HealthView {
     }
 
     /// The room for ordinary files that a member has last reported, even if it is away now.
-    pub(super) fn last_room(&self, node: NodeId) -> Option<Capacity> {
-        self.members.lock().get(&node)?.info.as_ref()?.room
+    pub(super) fn last_capacity(&self, node: NodeId) -> Option<Capacity> {
+        self.members.lock().get(&node)?.info.as_ref()?.capacity
     }
 
     /// Describes a difference in these databases between this node and another one.

@@ -14,7 +14,7 @@
 //!   *standby* is a machine whose guard could take over. A *drained* machine runs no applications.
 //! - [`backup_problems`].
 
-use super::condition::{Conditions, NoCondition};
+use super::condition::{ClusterHealth, UnknownBecause};
 use super::stop_check::clock_problem;
 use super::witness;
 use crate::health::is_application_problem;
@@ -40,8 +40,8 @@ const START_SECONDS_MAX: u64 = 10;
 
 /// Adds what the members report to a status that has only this node's own view: the guards' findings, the missing
 /// blocks, and the cluster's safety. The `history` of incidents tells which problems follow from planned work.
-pub fn complete(mut status: Status, conditions: &Conditions, history: &History) -> Status {
-    witness::count_copies(&mut status, conditions);
+pub fn complete(mut status: Status, conditions: &ClusterHealth, history: &History) -> Status {
+    witness::set_has_one_copy(&mut status, conditions);
     for application in &mut status.applications {
         let findings = |node: &String| conditions.get(node).ok()?.guards.get(&application.name);
         let nodes = status.members.iter().map(|member| &member.name);
@@ -53,12 +53,12 @@ pub fn complete(mut status: Status, conditions: &Conditions, history: &History) 
     }
     status.safety =
         Safety::new(history.mark_planned_problems(&status, assess(&status, conditions).problems));
-    status.blocks = count_copies(&status, conditions);
+    status.blocks = count_missing_bytes(&status, conditions);
     status
 }
 
 /// Collects the problems of all areas, those that the status has already, and those that the members report.
-pub fn assess(status: &Status, conditions: &Conditions) -> Safety {
+pub fn assess(status: &Status, conditions: &ClusterHealth) -> Safety {
     let areas = [quorum_problems, file_problems, application_problems, backup_problems];
     let found = areas.iter().flat_map(|area| area(status, conditions));
     let differences = status.config_differences.iter().map(ConfigDifference::problem);
@@ -99,9 +99,9 @@ pub fn with_litefs(status: &Status, config: &Config) -> Safety {
 
 /// Adds the bytes of blocks that each member lacks to this node's own count. A member also lacks the blocks that it has
 /// not heard of, and one whose condition is unknown lacks all.
-pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
+pub fn count_missing_bytes(status: &Status, conditions: &ClusterHealth) -> BlockStatus {
     let held = |blocks: &BlockStatus| blocks.bytes.saturating_sub(blocks.missing_bytes);
-    let bytes = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes);
+    let bytes = conditions.max_block_figure(|blocks| blocks.bytes).max(status.blocks.bytes);
     // `bytes` is the total size of the cluster's blocks, by the member that knows of the most.
     let missing_bytes = bytes - held(&status.blocks);
     let mut all = BlockStatus { bytes, missing_bytes, ..status.blocks.clone() };
@@ -123,7 +123,7 @@ pub fn count_copies(status: &Status, conditions: &Conditions) -> BlockStatus {
 }
 
 /// Finds the problems of the Raft group: different data, no quorum, too few voters, and members that are not available.
-fn quorum_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
+fn quorum_problems(status: &Status, conditions: &ClusterHealth) -> Vec<Problem> {
     let mut problems: Vec<_> =
         status.data_differences.iter().map(DataDifference::problem).collect();
     problems.extend(witness::assess(status, conditions));
@@ -143,7 +143,7 @@ fn quorum_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
     }
     // The voters are too few, or too few of them can write.
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
-    let witnesses = usize::from(witness::votes(status));
+    let witnesses = usize::from(witness::has_voting_witness(status));
     let voter_count = voters.clone().count() + witnesses;
     if voter_count < 3 {
         let text = "with fewer than three voters, the loss of one machine stops all writes";
@@ -166,14 +166,14 @@ fn quorum_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
             .iter()
             .filter(|other| member.reachable && other.id > member.id && other.reachable);
         for other in others.map(|other| &other.name) {
-            let cut = conditions.describe_cut(name, other);
+            let cut = conditions.describe_missing_link(name, other);
             problems.extend(
                 cut.map(|why| Problem::new(Kind::MembersCut, &format!("{name} and {other}"), why)),
             );
         }
         problems.extend(conditions.ready(name).err().map(|why| match conditions.get(name) {
             Ok(_) => Problem::new(Kind::MemberNotReady, name, why),
-            Err(NoCondition::Unreachable) => Problem::new(Kind::MemberLost, name, why),
+            Err(UnknownBecause::Unreachable) => Problem::new(Kind::MemberLost, name, why),
             Err(_) => Problem::new(Kind::MemberNotReady, name, why).with_level(Unknown),
         }));
     }
@@ -181,12 +181,13 @@ fn quorum_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
 }
 
 /// Finds the files that cannot be read, or that have too few copies.
-fn file_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
+fn file_problems(status: &Status, conditions: &ClusterHealth) -> Vec<Problem> {
     let counts = conditions.all().map(|report| &report.blocks);
     let worst = counts.max_by_key(|report| (report.lost_bytes, report.unreachable_bytes));
     let mut problems = Vec::from_iter(worst.and_then(BlockStatus::unreadable));
     // Only a ready member's count is current, so any other may lack blocks without knowing it.
-    let has_blocks = conditions.most_bytes(|blocks| blocks.bytes).max(status.blocks.bytes) > 0;
+    let has_blocks =
+        conditions.max_block_figure(|blocks| blocks.bytes).max(status.blocks.bytes) > 0;
     for name in status.members.iter().map(|member| &member.name) {
         let condition = conditions.get(name).ok();
         if let Some(reported) = condition.filter(|reported| reported.blocks.missing_bytes > 0) {
@@ -203,7 +204,7 @@ fn file_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
 }
 
 /// Finds the applications that are down, unhealthy, or without a usable standby.
-fn application_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
+fn application_problems(status: &Status, conditions: &ClusterHealth) -> Vec<Problem> {
     let mut problems = Vec::new();
     for application in &status.applications {
         problems.extend(availability_problem(application, status, conditions));
@@ -231,7 +232,7 @@ fn failed_instances(application: &ApplicationStatus) -> Option<Problem> {
 
 /// `litefs-py serve` runs the same application on every member, usually in containers. This reports that it works on
 /// none of them. It is no outage if the application is merely starting on all members.
-fn served_application(conditions: &Conditions) -> Option<Problem> {
+fn served_application(conditions: &ClusterHealth) -> Option<Problem> {
     let mut has_failed = false;
     for condition in conditions.all() {
         // A member without such a problem has a working application, so there is nothing to report.
@@ -308,7 +309,7 @@ fn is_after_deploy(application: &ApplicationStatus) -> bool {
 fn availability_problem(
     application: &ApplicationStatus,
     status: &Status,
-    conditions: &Conditions,
+    conditions: &ClusterHealth,
 ) -> Option<Problem> {
     let ApplicationStatus { name, state, standbys, .. } = application;
     // A drained machine that could otherwise run the application.
@@ -348,7 +349,7 @@ fn availability_problem(
 }
 
 /// Finds the problems of the backup, and what would stop it after the loss of a voter.
-fn backup_problems(status: &Status, conditions: &Conditions) -> Vec<Problem> {
+fn backup_problems(status: &Status, conditions: &ClusterHealth) -> Vec<Problem> {
     let mut problems: Vec<_> = status.backups.iter().filter_map(target_problem).collect();
     if status.backups.is_empty() {
         let text = "there is no backup, so deleted data cannot be restored";

@@ -1,7 +1,7 @@
 //! What the members report of themselves, as the input for judging the cluster's safety.
 //!
 //! Each node measures its own [`Condition`] and sends it to the others. [`MemberHealth`] adds what the receiver has
-//! observed, and [`Conditions`] has that for all members. A member is *ready* if the cluster can rely on its vote and
+//! observed, and [`ClusterHealth`] has that for all members. A member is *ready* if the cluster can rely on its vote and
 //! its databases, and *fit* if its disk has no fault either. The methods `describe_*` return sentences for the
 //! operator.
 
@@ -70,7 +70,7 @@ impl Condition {
 
 /// Why a member's condition is unknown. The text follows the member's name.
 #[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
-pub enum NoCondition {
+pub enum UnknownBecause {
     #[error("it cannot be reached")]
     Unreachable,
     #[error("it has not reported its condition")]
@@ -79,13 +79,13 @@ pub enum NoCondition {
     Failed(String),
 }
 
-impl NoCondition {
+impl UnknownBecause {
     pub fn failed(error: impl std::fmt::Display) -> Self {
         Self::Failed(format!("{error}"))
     }
 }
 
-impl From<CallError> for NoCondition {
+impl From<CallError> for UnknownBecause {
     fn from(error: CallError) -> Self {
         match error {
             CallError::Malformed { why, .. } => Self::Failed(why),
@@ -117,7 +117,7 @@ impl Clock {
 /// What this node knows of a member. Its disk and its clock may be known although its condition is not.
 #[derive(Debug, Clone)]
 pub struct MemberHealth {
-    pub condition: Result<Condition, NoCondition>,
+    pub condition: Result<Condition, UnknownBecause>,
     pub disk: Option<DiskCondition>,
     pub round_trip: Option<Duration>,
     pub clock: Option<Clock>,
@@ -126,19 +126,19 @@ pub struct MemberHealth {
 }
 
 impl MemberHealth {
-    pub fn unknown(why: NoCondition) -> Self {
+    pub fn unknown(why: UnknownBecause) -> Self {
         Self { condition: Err(why), disk: None, round_trip: None, clock: None, witness_clock: None }
     }
 }
 
 /// The health of all members, by their names.
 #[derive(Debug, Clone, Default)]
-pub struct Conditions(pub BTreeMap<String, MemberHealth>);
+pub struct ClusterHealth(pub BTreeMap<String, MemberHealth>);
 
-impl Conditions {
+impl ClusterHealth {
     /// Returns a member's condition, or why that is unknown.
-    pub fn get(&self, name: &str) -> Result<&Condition, &NoCondition> {
-        self.0.get(name).map_or(Err(&NoCondition::NoAnswer), |health| health.condition.as_ref())
+    pub fn get(&self, name: &str) -> Result<&Condition, &UnknownBecause> {
+        self.0.get(name).map_or(Err(&UnknownBecause::NoAnswer), |health| health.condition.as_ref())
     }
 
     /// The conditions that are known.
@@ -155,7 +155,7 @@ impl Conditions {
     }
 
     /// Returns a sentence if one of the two members has no connection to the other.
-    pub fn describe_cut(&self, one: &str, other: &str) -> Option<String> {
+    pub fn describe_missing_link(&self, one: &str, other: &str) -> Option<String> {
         let misses = |from: &str, to: &str| {
             let is_missing = self.get(from).ok()?.unreachable.iter().any(|name| name == to);
             is_missing.then(|| format!("{from} cannot reach {to}"))
@@ -187,7 +187,7 @@ impl Conditions {
     }
 
     /// The largest value that any member reports for one figure of its large files.
-    pub fn most_bytes(&self, figure: impl Fn(&BlockStatus) -> u64) -> u64 {
+    pub fn max_block_figure(&self, figure: impl Fn(&BlockStatus) -> u64) -> u64 {
         self.all().map(|condition| figure(&condition.blocks)).max().unwrap_or(0)
     }
 }

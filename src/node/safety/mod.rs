@@ -20,5 +20,5 @@ mod tests;
 mod witness;
 
 pub use assessment::{complete, with_litefs};
-pub use condition::{Clock, Condition, Conditions, MemberHealth, NoCondition};
+pub use condition::{Clock, ClusterHealth, Condition, MemberHealth, UnknownBecause};
 pub use stop_check::check_stop;

@@ -1,6 +1,6 @@
 //! Decides whether the cluster can do without a member, for `litefs-py member can-stop` and for rolling upgrades.
 //!
-//! All members have just tested themselves, and reported their [`Conditions`]. The voters that remain have to be a
+//! All members have just tested themselves, and reported their [`ClusterHealth`]. The voters that remain have to be a
 //! quorum, have the *blocks* that hold the content of large files, continue the backup, and run the applications. In a
 //! cluster of two nodes and a *witness*, one node is a quorum if it can borrow the witness's vote.
 //!
@@ -14,7 +14,7 @@
 //!   after the loss of any voter have to be such a quorum. Otherwise a witness whose clock is an hour off would stop
 //!   the backup when one node is lost, which is just when new data has only one copy.
 
-use super::condition::{Condition, Conditions};
+use super::condition::{ClusterHealth, Condition};
 use super::witness;
 use litefs_py_backup::agreed_offset_ms;
 use litefs_py_base::QuorumSet;
@@ -25,19 +25,26 @@ use litefs_py_base::engine::{
 use litefs_py_base::report::size;
 
 /// Collects all reasons against stopping the member `name`. With `wipe`, it does not come back with its data.
-pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bool) -> StopCheck {
+pub fn check_stop(
+    status: &Status,
+    conditions: &ClusterHealth,
+    name: &str,
+    wipe: bool,
+) -> StopCheck {
     // Count the other voters on which the cluster could rely.
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let voters: Vec<_> = voters.map(|member| member.name.as_str()).collect();
-    let needs_witness = witness::votes(status) && voters.contains(&name);
+    let needs_witness = witness::has_voting_witness(status) && voters.contains(&name);
+    // With the witness's vote, one node is a quorum.
     let quorum = if needs_witness { 1 } else { QuorumSet::size(voters.len()) };
     let mut counted_voters: Vec<(&str, &Condition)> = Vec::new();
     let mut not_ready = Vec::new();
     for other in voters.iter().copied().filter(|voter| *voter != name) {
         // Voters that reach this node may still not reach each other.
-        let cut =
-            counted_voters.iter().find_map(|(counted, _)| conditions.describe_cut(other, counted));
-        match (conditions.fit(other), cut) {
+        let missing_link = counted_voters
+            .iter()
+            .find_map(|(counted, _)| conditions.describe_missing_link(other, counted));
+        match (conditions.fit(other), missing_link) {
             (Ok(condition), None) => counted_voters.push((other, condition)),
             (Err(why), _) | (Ok(_), Some(why)) => not_ready.push(why),
         }
@@ -48,61 +55,27 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
         reasons.push(format!("without {name}, the voters that are ready would be no quorum"));
         reasons.extend(not_ready);
     } else if wipe {
-        reasons.extend(lacking(&counted_voters, quorum));
+        reasons.extend(block_shortage(&counted_voters, quorum));
     } else {
         // One copy keeps the files readable until the member is back.
-        reasons.extend(lacking(&counted_voters, 1));
+        reasons.extend(block_shortage(&counted_voters, 1));
     }
     // The remaining node has to be able to borrow the witness's vote, and the backup has to go on.
     if needs_witness {
         reasons.extend(
             counted_voters
                 .iter()
-                .filter_map(|(other, condition)| witness::obstacle(other, condition)),
+                .filter_map(|(other, condition)| witness::why_cannot_work_alone(other, condition)),
         );
     }
     if voters.contains(&name) {
         reasons.extend(backup_obstacles(status, conditions, name, &counted_voters));
     }
-    // A wipe must not destroy what only this member has, or may have.
     if wipe {
-        reasons.extend(
-            conditions.get(name).ok().and_then(|condition| condition.describe_unpublished(name)),
-        );
-        if let bytes @ 1.. = conditions.most_bytes(|blocks| blocks.lost_bytes) {
-            reasons.push(format!(
-                "{} in large files are lost, and the disk of {name} may have them; replace or remove the files that litefs-py status names",
-                size(bytes)
-            ));
-        }
+        reasons.extend(wipe_obstacles(conditions, name));
     }
-    // Two kinds of the problems that members report stand in the way.
-    let reported =
-        |member: &str| conditions.get(member).map_or(&[][..], |condition| &condition.problems);
-    for member in status.members.iter().map(|member| member.name.as_str()) {
-        let blocking = reported(member).iter().filter(|problem| match problem.kind {
-            // The member that stops could not start again.
-            ProblemKind::SetupBroken => member == name && !wipe,
-            // Another member's certificate has expired. Its open connections still work, but it could make no new one to
-            // the stopped member when that returns.
-            ProblemKind::CertificateExpiring => {
-                member != name && problem.level == SafetyLevel::Failing
-            }
-            _ => false,
-        });
-        reasons.extend(blocking.map(ToString::to_string));
-    }
-    // Each application needs another machine. A guard is its supervisor on one machine, and a drained machine runs none.
-    let stranded =
-        status.applications.iter().filter(|application| depends_on(application, conditions, name));
-    reasons.extend(stranded.map(|ApplicationStatus { name: application, guards, .. }| {
-        let drained = status.drained.iter().find(|node| *node != name && guards.contains(node));
-        let advice = drained.map_or_else(
-            || "start its guard on one".to_owned(),
-            |node| format!("run litefs-py app undrain {node}"),
-        );
-        format!("no other machine could run {application}; {advice}, or run litefs-py app stop {application}")
-    }));
+    reasons.extend(blocking_problems(status, conditions, name, wipe));
+    reasons.extend(stranded_applications(status, conditions, name));
     // Only one machine at a time may be down for an upgrade.
     let upgrades = conditions.upgrades();
     let others = upgrades.iter().filter(|(other, _)| *other != name);
@@ -120,10 +93,67 @@ pub fn check_stop(status: &Status, conditions: &Conditions, name: &str, wipe: bo
     }
 }
 
+/// What a wipe would destroy that only this member has, or may have.
+fn wipe_obstacles(conditions: &ClusterHealth, name: &str) -> Vec<String> {
+    let unpublished =
+        conditions.get(name).ok().and_then(|condition| condition.describe_unpublished(name));
+    let mut reasons = Vec::from_iter(unpublished);
+    if let bytes @ 1.. = conditions.max_block_figure(|blocks| blocks.lost_bytes) {
+        reasons.push(format!(
+            "{} in large files are lost, and the disk of {name} may have them; replace or remove the files that litefs-py status names",
+            size(bytes)
+        ));
+    }
+    reasons
+}
+
+/// The members' reported problems that would keep the stopped member from coming back.
+fn blocking_problems(
+    status: &Status,
+    conditions: &ClusterHealth,
+    name: &str,
+    wipe: bool,
+) -> Vec<String> {
+    let mut reasons = Vec::new();
+    for member in status.members.iter().map(|member| member.name.as_str()) {
+        let Ok(condition) = conditions.get(member) else { continue };
+        let blocking = condition.problems.iter().filter(|problem| match problem.kind {
+            // The member that stops could not start again.
+            ProblemKind::SetupBroken => member == name && !wipe,
+            // Another member's certificate has expired. Its open connections still work, but it could make no new one to
+            // the stopped member when that returns.
+            ProblemKind::CertificateExpiring => {
+                member != name && problem.level == SafetyLevel::Failing
+            }
+            _ => false,
+        });
+        reasons.extend(blocking.map(ToString::to_string));
+    }
+    reasons
+}
+
+/// The applications that no other machine could run. A guard is an application's supervisor on one machine, and a drained
+/// machine runs none.
+fn stranded_applications(status: &Status, conditions: &ClusterHealth, name: &str) -> Vec<String> {
+    let describe = |ApplicationStatus { name: application, guards, .. }: &ApplicationStatus| {
+        let drained = status.drained.iter().find(|node| *node != name && guards.contains(node));
+        let advice = drained.map_or_else(
+            || "start its guard on one".to_owned(),
+            |node| format!("run litefs-py app undrain {node}"),
+        );
+        format!(
+            "no other machine could run {application}; {advice}, or run litefs-py app stop {application}"
+        )
+    };
+    let stranded =
+        status.applications.iter().filter(|application| depends_on(application, conditions, name));
+    stranded.map(describe).collect()
+}
+
 /// Why the backup would not go on without this voter.
 fn backup_obstacles(
     status: &Status,
-    conditions: &Conditions,
+    conditions: &ClusterHealth,
     name: &str,
     counted_voters: &[(&str, &Condition)],
 ) -> Vec<String> {
@@ -150,17 +180,17 @@ fn backup_obstacles(
 }
 
 /// Describes what the voters lack, unless `copies` of them have every block that is not lost.
-fn lacking(counted_voters: &[(&str, &Condition)], copies: usize) -> Vec<String> {
-    let lacking = counted_voters
+fn block_shortage(counted_voters: &[(&str, &Condition)], copies: usize) -> Vec<String> {
+    let incomplete: Vec<_> = counted_voters
         .iter()
-        .filter(|(_, condition)| condition.blocks.missing_bytes > condition.blocks.lost_bytes);
-    let lacking: Vec<_> =
-        lacking.map(|(name, condition)| condition.describe_missing(name)).collect();
-    if counted_voters.len() - lacking.len() < copies { lacking } else { Vec::new() }
+        .filter(|(_, condition)| condition.blocks.missing_bytes > condition.blocks.lost_bytes)
+        .map(|(name, condition)| condition.describe_missing(name))
+        .collect();
+    if counted_voters.len() - incomplete.len() < copies { incomplete } else { Vec::new() }
 }
 
 /// Whether the member `name` is the only machine left that could run the application.
-fn depends_on(application: &ApplicationStatus, conditions: &Conditions, name: &str) -> bool {
+fn depends_on(application: &ApplicationStatus, conditions: &ClusterHealth, name: &str) -> bool {
     let machines = || application.node.iter().chain(&application.standbys);
     application.state != ApplicationState::Stopped
         && machines().any(|machine| machine == name)
@@ -171,7 +201,7 @@ fn depends_on(application: &ApplicationStatus, conditions: &Conditions, name: &s
 /// Returns `None` if too few clocks are known, because then the quorum itself is in doubt.
 pub fn clock_problem(
     status: &Status,
-    conditions: &Conditions,
+    conditions: &ClusterHealth,
     without: &str,
 ) -> Option<SafetyProblem> {
     // Collect the clock of each voter. For the witness's clock, this node's own reading is preferred.
@@ -181,13 +211,14 @@ pub fn clock_problem(
             (voter.name.as_str(), conditions.0.get(&voter.name).and_then(|health| health.clock))
         })
         .collect();
-    if witness::votes(status) {
+    if witness::has_voting_witness(status) {
         let own_health = conditions.0.get(&status.name).into_iter();
         let clock = own_health.chain(conditions.0.values()).find_map(|health| health.witness_clock);
         clocks.push(("the witness", clock));
     }
     let voter_count = clocks.len();
     // Sort the remaining clocks from the slowest to the fastest, and measure the others against the slowest.
+    // `agreed_offset_ms` counts that one too, with an offset of 0.
     let remaining = clocks.into_iter().filter(|(name, _)| *name != without);
     let mut remaining: Vec<_> =
         remaining.filter_map(|(name, clock)| Some((clock?.ahead_ms(), name))).collect();

@@ -1,8 +1,8 @@
 use serde_json::json;
 
-use super::assessment::{assess, count_copies};
+use super::assessment::{assess, count_missing_bytes};
 use super::condition::Clock;
-use super::condition::{Condition, Conditions, MemberHealth, NoCondition};
+use super::condition::{ClusterHealth, Condition, MemberHealth, UnknownBecause};
 use super::stop_check::check_stop;
 use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::clock::signed_unix_ms;
@@ -17,7 +17,7 @@ const KEEPS_DATA: bool = false;
 
 struct Cluster {
     status: Status,
-    conditions: Conditions,
+    conditions: ClusterHealth,
 }
 
 impl Cluster {
@@ -39,12 +39,12 @@ impl Cluster {
         let health = MemberHealth {
             condition: Ok(Condition { blocks, ..Condition::default() }),
             clock: Some(Clock::at(signed_unix_ms())),
-            ..MemberHealth::unknown(NoCondition::NoAnswer)
+            ..MemberHealth::unknown(UnknownBecause::NoAnswer)
         };
         let conditions = (1..=voters).map(|id| (format!("n{id}"), health.clone()));
         Self {
             status: serde_json::from_value(status).unwrap(),
-            conditions: Conditions(conditions.collect()),
+            conditions: ClusterHealth(conditions.collect()),
         }
     }
 
@@ -72,7 +72,7 @@ impl Cluster {
         check_stop(&self.status, &self.conditions, name, KEEPS_DATA).reasons
     }
 
-    fn silence(&mut self, name: &str, why: NoCondition) {
+    fn silence(&mut self, name: &str, why: UnknownBecause) {
         self.conditions.0.insert(name.to_owned(), MemberHealth::unknown(why));
     }
 
@@ -107,13 +107,13 @@ fn each_fault_makes_the_cluster_unsafe() {
     };
     assert_eq!(worst(|c| c.status.quorum.ok = false), (Failing, Quorum));
     assert_eq!(worst(|c| c.status.members[2].role = MemberRole::Learner), (AtRisk, Quorum));
-    assert_eq!(worst(|c| c.silence("n3", NoCondition::Unreachable)), (AtRisk, Quorum));
-    assert_eq!(worst(|c| c.silence("n3", NoCondition::NoAnswer)), (Unknown, Quorum));
+    assert_eq!(worst(|c| c.silence("n3", UnknownBecause::Unreachable)), (AtRisk, Quorum));
+    assert_eq!(worst(|c| c.silence("n3", UnknownBecause::NoAnswer)), (Unknown, Quorum));
     assert_eq!(worst(|c| c.member("n3").not_ready = Some("slow".into())), (AtRisk, Quorum));
     assert_eq!(worst(|c| c.member("n3").blocks.missing_bytes = 1), (AtRisk, Files));
     assert_eq!(worst(|c| c.member("n3").blocks.lost_bytes = 1), (Failing, Files));
     assert_eq!(worst(|c| c.member("n3").unpublished_files = 1), (AtRisk, Files));
-    assert_eq!(worst(|c| c.silence("n2", NoCondition::NoAnswer)), (AtRisk, Applications));
+    assert_eq!(worst(|c| c.silence("n2", UnknownBecause::NoAnswer)), (AtRisk, Applications));
     assert_eq!(
         worst(|c| c.status.applications[0].state = ApplicationState::Failed),
         (Failing, Applications)
@@ -176,7 +176,7 @@ fn a_member_has_only_the_blocks_that_it_has_counted() {
     let mut cluster = Cluster::with_voters(3);
     cluster.member("n2").blocks.bytes = 30;
     cluster.conditions.0.remove("n3");
-    let missing = count_copies(&cluster.status, &cluster.conditions).missing_bytes_by_member;
+    let missing = count_missing_bytes(&cluster.status, &cluster.conditions).missing_bytes_by_member;
     assert_eq!(missing, [("n2".to_owned(), 70), ("n3".to_owned(), 100)].into());
     assert_eq!(cluster.can_stop("n2"), [false, false]);
     assert_eq!(cluster.can_stop("n3"), [true, true]);
@@ -205,7 +205,7 @@ fn unpublished_files_prevent_only_a_wipe() {
 #[test]
 fn the_last_machine_of_an_application_has_to_stay() {
     let mut cluster = Cluster::with_voters(5);
-    cluster.silence("n2", NoCondition::Unreachable);
+    cluster.silence("n2", UnknownBecause::Unreachable);
     assert_eq!([cluster.can_stop("n1"), cluster.can_stop("n3")], [[false, false], [true, true]]);
     cluster.status.applications[0].state = ApplicationState::Stopped;
     assert_eq!(cluster.can_stop("n1"), [true, true]);
@@ -242,7 +242,7 @@ fn a_stop_check_reports_upgrades_and_silent_members() {
     cluster.member("n3").upgrade = Some(UpgradeStage::Running);
     assert_eq!(cluster.can_stop("n3"), [true, true]);
     assert_eq!(cluster.can_stop("n4"), [false, false]);
-    cluster.silence("n3", NoCondition::Unreachable);
+    cluster.silence("n3", UnknownBecause::Unreachable);
     let check = check_stop(&cluster.status, &cluster.conditions, "n4", KEEPS_DATA);
     assert_eq!((check.can_stop, check.unknown), (true, vec!["n3".to_owned()]));
 }
@@ -267,7 +267,7 @@ impl Cluster {
     /// The level, the first problem, and whether data has one copy.
     fn verdict(&mut self) -> (SafetyLevel, String, bool) {
         self.status.witness = self.member("n1").witness.clone();
-        super::witness::count_copies(&mut self.status, &self.conditions);
+        super::witness::set_has_one_copy(&mut self.status, &self.conditions);
         let safety = assess(&self.status, &self.conditions);
         let first = safety.problems.first().map(|problem| problem.text.clone());
         (
@@ -323,7 +323,7 @@ fn a_clone_is_a_risk_that_keeps_no_node_from_stopping() {
 #[test]
 fn a_node_that_has_lost_its_partner_and_the_witness_names_the_way_out() {
     let mut cluster = Cluster::with_witness();
-    cluster.silence("n2", NoCondition::Unreachable);
+    cluster.silence("n2", UnknownBecause::Unreachable);
     cluster.witness_of("n1").reachable = false;
     cluster.status.leader = None;
     let (level, text, _) = cluster.verdict();
@@ -335,7 +335,7 @@ fn a_node_that_has_lost_its_partner_and_the_witness_names_the_way_out() {
 fn a_stale_node_says_what_the_operator_can_do() {
     let mut cluster = Cluster::with_witness();
     cluster.witness_of("n1").holder = Some("n2".into());
-    cluster.silence("n2", NoCondition::Unreachable);
+    cluster.silence("n2", UnknownBecause::Unreachable);
     cluster.status.leader = None;
     let (level, text, has_one_copy) = cluster.verdict();
     assert!(level == Failing && text.starts_with("n2 holds") && has_one_copy, "{text}");

@@ -3,20 +3,25 @@
 //! A *witness* is the third voter of a cluster of two nodes, and stores no data. When one node fails, the other
 //! *borrows* the witness's vote, and is then its *holder*. It *works alone*, so new data has one copy, until its
 //! partner is back and has caught up. Then it returns the vote. Only one node can hold the vote at a time.
+//!
+//! Each node's [`Condition`] is its last report on itself, and includes what it knows of the witness.
 
-use super::condition::{Condition, Conditions};
+use super::condition::{ClusterHealth, Condition};
 use litefs_py_base::engine::SafetyLevel::{Failing, Unknown};
 use litefs_py_base::engine::{MemberRole, ProblemKind, SafetyProblem, Status, WitnessStatus};
 
+/// A cluster has one witness, so its problems need no subject to tell them apart.
+const NO_SUBJECT: &str = "";
+
 /// Whether the cluster has a witness that counts as a voter.
-pub fn votes(status: &Status) -> bool {
+pub fn has_voting_witness(status: &Status) -> bool {
     status.witness.as_ref().is_some_and(|witness| witness.votes)
 }
 
 /// The voters that have reported, each with its condition.
 fn voters<'a>(
     status: &'a Status,
-    conditions: &'a Conditions,
+    conditions: &'a ClusterHealth,
 ) -> impl Iterator<Item = (&'a str, &'a Condition)> {
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     voters.filter_map(|member| Some((member.name.as_str(), conditions.get(&member.name).ok()?)))
@@ -25,7 +30,7 @@ fn voters<'a>(
 /// What each voter knows of the witness. This node's own view is the freshest, and comes first.
 fn views<'a>(
     status: &'a Status,
-    conditions: &'a Conditions,
+    conditions: &'a ClusterHealth,
 ) -> impl Iterator<Item = (&'a str, Option<&'a WitnessStatus>)> {
     let others = voters(status, conditions).filter(|(name, _)| *name != status.name);
     let others = others.map(|(name, condition)| (name, condition.witness.as_ref()));
@@ -33,12 +38,12 @@ fn views<'a>(
 }
 
 /// The node that holds the witness's vote, according to any voter.
-fn holder<'a>(status: &'a Status, conditions: &'a Conditions) -> Option<&'a str> {
+fn holder<'a>(status: &'a Status, conditions: &'a ClusterHealth) -> Option<&'a str> {
     views(status, conditions).find_map(|(_, witness)| witness?.holder.as_deref())
 }
 
 /// The node that works alone. That is the holder, unless its own report says that it commits with its partner again.
-fn lone_node<'a>(status: &'a Status, conditions: &'a Conditions) -> Option<&'a str> {
+fn lone_node<'a>(status: &'a Status, conditions: &'a ClusterHealth) -> Option<&'a str> {
     let holder = holder(status, conditions)?;
     let own_view = views(status, conditions).find(|(name, _)| *name == holder);
     own_view.and_then(|(_, witness)| witness).is_none_or(|view| view.works_alone).then_some(holder)
@@ -46,25 +51,49 @@ fn lone_node<'a>(status: &'a Status, conditions: &'a Conditions) -> Option<&'a s
 
 /// Sets `has_one_copy` in the status. Data has one copy until the partner has the log and the content of all large
 /// files.
-pub fn count_copies(status: &mut Status, conditions: &Conditions) {
+pub fn set_has_one_copy(status: &mut Status, conditions: &ClusterHealth) {
     let lacks_blocks =
         voters(status, conditions).any(|(_, condition)| condition.blocks.missing_bytes > 0);
-    let has_one_copy = votes(status) && (lone_node(status, conditions).is_some() || lacks_blocks);
+    let has_one_copy =
+        has_voting_witness(status) && (lone_node(status, conditions).is_some() || lacks_blocks);
     if let Some(witness) = &mut status.witness {
         witness.has_one_copy = has_one_copy;
     }
 }
 
-/// Reports a vote that is borrowed, and each voter that could not borrow it.
-pub fn assess(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> {
-    if !votes(status) {
+/// Reports a vote that is borrowed, and each voter that could not borrow it. [`set_has_one_copy`] must have run before.
+pub fn assess(status: &Status, conditions: &ClusterHealth) -> Vec<SafetyProblem> {
+    if !has_voting_witness(status) {
         return Vec::new();
     }
-    let in_use = |text: String| SafetyProblem::new(ProblemKind::WitnessInUse, "", text);
-    let unusable = |text: String| SafetyProblem::new(ProblemKind::WitnessUnusable, "", text);
+    let mut problems = Vec::from_iter(problem_of_the_vote(status, conditions));
+    // Each voter has to be able to borrow the vote, in case its partner fails.
+    for (name, witness) in views(status, conditions) {
+        problems.extend(match witness.filter(|witness| witness.votes) {
+            Some(witness) => describe_problem(name, witness).map(unusable),
+            None => Some(
+                unusable(format!("{name} has not reported that the witness votes"))
+                    .with_level(Unknown),
+            ),
+        });
+    }
+    let warning = views(status, conditions).find_map(|(_, witness)| witness?.warning.clone());
+    problems.extend(warning.map(unusable));
+    problems
+}
+
+fn in_use(text: String) -> SafetyProblem {
+    SafetyProblem::new(ProblemKind::WitnessInUse, NO_SUBJECT, text)
+}
+
+fn unusable(text: String) -> SafetyProblem {
+    SafetyProblem::new(ProblemKind::WitnessUnusable, NO_SUBJECT, text)
+}
+
+/// Returns the most urgent problem of the vote itself, as opposed to those of single voters.
+fn problem_of_the_vote(status: &Status, conditions: &ClusterHealth) -> Option<SafetyProblem> {
     let has_quorum = status.leader.is_some() && status.quorum.ok;
-    // At most one problem describes the vote itself. The arms go from the most urgent case to the least.
-    let loan = match (lone_node(status, conditions), holder(status, conditions)) {
+    match (lone_node(status, conditions), holder(status, conditions)) {
         // The node that works alone is gone, and this one cannot continue without it.
         (Some(holder), _) if !has_quorum && holder != status.name => Some(
             in_use(format!(
@@ -95,21 +124,7 @@ pub fn assess(status: &Status, conditions: &Conditions) -> Vec<SafetyProblem> {
             Some(in_use("some large files have one copy".to_owned()))
         }
         (None, None) => None,
-    };
-    let mut problems = Vec::from_iter(loan);
-    // Each voter has to be able to borrow the vote, in case its partner fails.
-    for (name, witness) in views(status, conditions) {
-        problems.extend(match witness.filter(|witness| witness.votes) {
-            Some(witness) => describe_problem(name, witness).map(unusable),
-            None => Some(
-                unusable(format!("{name} has not reported that the witness votes"))
-                    .with_level(Unknown),
-            ),
-        });
     }
-    let warning = views(status, conditions).find_map(|(_, witness)| witness?.warning.clone());
-    problems.extend(warning.map(unusable));
-    problems
 }
 
 /// Says why the node `name` could not borrow the vote, if it has reported a reason.
@@ -125,7 +140,7 @@ fn describe_problem(name: &str, witness: &WitnessStatus) -> Option<String> {
 }
 
 /// Says why the node `name` could not go on without its partner, or returns `None` if it could.
-pub fn obstacle(name: &str, condition: &Condition) -> Option<String> {
+pub fn why_cannot_work_alone(name: &str, condition: &Condition) -> Option<String> {
     let Some(witness) = condition.witness.as_ref().filter(|witness| witness.votes) else {
         return Some(format!("{name} has not reported that the witness votes"));
     };

@@ -11,5 +11,5 @@ mod run;
 mod transfers;
 
 pub use engine::EmbeddedEngine;
-pub use mount::{end_late_mount, mount_config};
+pub use mount::{end_mount_after_deadline, load_mount_config};
 pub use run::run;

@@ -40,7 +40,7 @@ fn timing() -> Timing {
 }
 
 /// Loads the state of the ordinary files, and builds the mount's configuration around it.
-pub fn mount_config(
+pub fn load_mount_config(
     config: &Config,
     directory: &DataDirectory,
     databases: &Arc<AllDatabases>,
@@ -77,7 +77,7 @@ pub fn mount_config(
 }
 
 /// Ends the inherited mount, if this daemon does not resume it in time.
-pub async fn end_late_mount(
+pub async fn end_mount_after_deadline(
     paused: Arc<Mutex<Option<PausedMount>>>,
     databases: Arc<AllDatabases>,
     time_left: Duration,
@@ -124,7 +124,8 @@ pub async fn mount(config: &Config, parts: &Parts) -> Result<Mount, NodeError> {
     })?;
     let databases = &parts.context.databases;
     let blocks = &parts.context.blocks;
-    let mount_config = mount_config(config, &parts.directory, databases, blocks, Start::NewMount)?;
+    let mount_config =
+        load_mount_config(config, &parts.directory, databases, blocks, Start::NewMount)?;
     let started = Instant::now();
     loop {
         let databases = Arc::clone(&parts.context.databases);

@@ -1,15 +1,13 @@
 //! The life of the embedded engine, which serves the FUSE mount and replicates through the node's Raft log.
 //!
-//! The crate's `run` calls [`run`] once Raft has started. It takes these steps:
+//! The crate's `run` calls [`run`] once Raft has started. It has three phases:
 //!
 //! 1. It waits until the log is replayed into the databases, mounts them, and starts the services and the HTTP API.
-//! 2. It serves until a signal arrives, or until something makes that impossible.
-//! 3. For a *restart*, it pauses the write path and leaves the mount to the next daemon, so that programs keep their
-//!    open files. For a *stop*, it moves the applications away, finishes the last writes and the backup, and unmounts.
-//!    In both cases it hands the leadership over.
+//! 2. [`serve`] waits for a reason to end.
+//! 3. [`restart`] leaves the mount to the next daemon, so that programs keep their open files. [`stop`] unmounts it.
 //!
-//! A node *halts* when its log contradicts its leader's. It then does not serve until the operator has chosen a
-//! history.
+//! Besides a signal or an error, the node ends when it is removed from its cluster, and when it *halts* because its log
+//! contradicts its leader's. A halted node does not serve until the operator has chosen one of the two histories.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +19,7 @@ use tokio::time::timeout;
 use super::engine::EmbeddedEngine;
 use super::lag_watch::watch_lag;
 use super::mount::mount;
-use super::transfers::TreeIntake;
+use super::transfers::TreeAwareImporter;
 use crate::console::NodeConsole;
 use crate::engines::EngineExit;
 use crate::error::{NodeError, run_blocking};
@@ -38,11 +36,11 @@ use litefs_py_base::engine::BackupRequest;
 use litefs_py_commit::{AllDatabases, UploadImporter, Uploads, before_stopping};
 use litefs_py_config::{Config, LogLevel};
 use litefs_py_files::Files;
-use litefs_py_mount::{MountWatch, PausedMount, end_by_force};
+use litefs_py_mount::{Mount, MountWatch, PausedMount, end_by_force};
 use litefs_py_store::off_worker;
 
-/// How long a daemon that is about to end may take to make its databases durable.
-const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a daemon that is about to end may take to compact its log.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A stopping node aborts long work on a database, such as a conversion or a large transaction, after this time.
 const WORK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,6 +56,13 @@ const API_TIMEOUT: Duration = Duration::from_secs(2);
 /// see the databases without those transactions. The timeout is longer than a single node takes to elect itself.
 const FIRST_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Why the node has stopped serving.
+struct Ending {
+    exit: EngineExit,
+    /// The signal that has caused it, if any.
+    signal: Option<Signal>,
+}
+
 /// Serves until a signal, the removal of the node, or a failure.
 ///
 /// # Errors
@@ -70,20 +75,19 @@ pub async fn run(
     signals: &mut StopSignals,
     set_level: fn(LogLevel),
 ) -> Result<EngineExit, NodeError> {
-    // Step 1: replay the log, mount, and start the services.
     let databases = &parts.context.databases;
     databases.begin_catching_up();
-    // A node that has just joined is mounted first, and shows its progress while it fetches the databases.
-    let newcomer = parts.directory.is_newcomer();
-    if !newcomer && !open_unless_stopped(parts, signals).await? {
+    // A newcomer, which has just joined, is mounted first and shows its progress. `catch_up` opens its databases later.
+    let is_newcomer = parts.directory.is_newcomer();
+    if !is_newcomer && !open_databases_unless_stopped(parts, signals).await? {
         tracing::info!("stopping; the log is not replayed to its end");
         sd_status::report_stopping();
-        databases.shared().work.end(WORK_TIMEOUT);
-        parts.hand_over().await;
+        abort_long_work(databases);
+        parts.pass_on_leadership().await;
         return Ok(EngineExit::BeforeReplay);
     }
-    // If the node has halted, the replay above was still completed. The operator may move this node's databases out of
-    // the way to resolve the conflict, and they then have all of its transactions.
+    // A halt is checked only after the replay, so that the databases have all of this node's transactions if the operator
+    // saves them. Programs must not go on waiting for the previous daemon's mount then.
     let halt = parts.context.raft.halted().borrow().clone();
     if let Some(why) = halt {
         if parts.paused_mount.lock().is_some() {
@@ -104,9 +108,51 @@ pub async fn run(
     let raft = Arc::clone(&parts.context.raft);
     parts.context.tasks.spawn(watch_lag(engine, raft, config.data_dir.clone()));
 
-    // Step 2: serve, until one branch of the `select!` below gives a reason to stop.
+    let Ending { exit, signal } =
+        serve(config, parts, services, signals, &mount, is_newcomer).await?;
+
+    tracing::info!("stopping");
+    sd_status::report_stopping();
+    let tasks = &parts.context.tasks;
+    match exit {
+        // Long work goes on, because a program that waits for it must not get an error.
+        EngineExit::Restart => {
+            prepare_next_start(parts, services, signal).await;
+            tasks.announce_stop();
+            restart(parts, services, api, mount).await?;
+            Ok(EngineExit::Restart)
+        }
+        EngineExit::Stopped(outcome) => {
+            abort_long_work(databases);
+            if outcome.is_ok() {
+                prepare_next_start(parts, services, signal).await;
+            }
+            tasks.announce_stop();
+            services.applications.hand_over().await;
+            let unmounted = stop(parts, services, api, mount).await?;
+            // A failure to unmount is reported only if there is no earlier error.
+            Ok(EngineExit::Stopped(outcome.and(unmounted)))
+        }
+        // The node was removed or has halted.
+        exit => {
+            tasks.announce_stop();
+            let _unmounted = stop(parts, services, api, mount).await?;
+            Ok(exit)
+        }
+    }
+}
+
+/// Waits for a reason to stop serving. An error is an unrecoverable failure.
+async fn serve(
+    config: &Config,
+    parts: &Parts,
+    services: &Services,
+    signals: &mut StopSignals,
+    mount: &Mount,
+    is_newcomer: bool,
+) -> Result<Ending, NodeError> {
     let mut mount_ended = mount.ended();
-    let mount_watch = MountWatch::new(&mount);
+    let mount_watch = MountWatch::new(mount);
     parts.context.tasks.spawn(Arc::clone(&services.health.disk).watch_mount(mount_watch.clone()));
     let mount_is_gone = async {
         tokio::select! {
@@ -115,7 +161,7 @@ pub async fn run(
         }
     };
     let mut stop_signal = None;
-    let outcome = tokio::select! {
+    let exit = tokio::select! {
         signal = signals.wait() => {
             stop_signal = Some(signal);
             let is_restart = mount.resumable_connection().is_some()
@@ -123,7 +169,7 @@ pub async fn run(
             if is_restart { EngineExit::Restart } else { EngineExit::Stopped(Ok(())) }
         }
         // `catch_up` runs beside the serving, and returns only with an error.
-        failed = catch_up(parts, newcomer) => EngineExit::Stopped(failed),
+        failed = catch_up(parts, is_newcomer) => EngineExit::Stopped(failed),
         () = mount_is_gone => {
             let path = config.mount.path.display().to_string();
             EngineExit::Stopped(Err(NodeError::MountEnded(path)))
@@ -133,39 +179,38 @@ pub async fn run(
         why = parts.halted() => EngineExit::Halted(why),
         why = parts.failed() => return Err(NodeError::Stopped(why)),
     };
+    Ok(Ending { exit, signal: stop_signal })
+}
 
-    // Step 3: restart or stop.
-    tracing::info!("stopping");
-    sd_status::report_stopping();
-    // Long work on a database, such as a change of its journal mode, is aborted only for a stop. During a restart, a
-    // program that waits for such work must not get an error.
-    if matches!(outcome, EngineExit::Stopped(_)) {
-        databases.shared().work.end(WORK_TIMEOUT);
-    }
-    if matches!(outcome, EngineExit::Restart | EngineExit::Stopped(Ok(()))) {
-        prepare_next_start(parts, services, stop_signal).await;
-    }
-    // This only marks the node as stopping. Its tasks keep running.
-    parts.context.tasks.announce_stop();
-    if matches!(outcome, EngineExit::Restart) {
-        // The other nodes keep this node's write locks for the next daemon. `parts.hand_over` passes on the leadership.
-        services.exchange.announce_restart().await;
-        parts.hand_over().await;
-        services.backups.hand_over().await;
-        api.stop(API_TIMEOUT).await;
-        wiring::pause_for_restart(databases, move || mount.leave()).await?;
-        return Ok(outcome);
-    }
-    // The rest is a stop: move the applications, finish the writes and the backup, pass on the leadership, and unmount.
-    if matches!(outcome, EngineExit::Stopped(_)) {
-        services.applications.hand_over().await;
-    }
+/// Pauses the write path, and leaves the mount to the next daemon.
+async fn restart(
+    parts: &Parts,
+    services: &Services,
+    api: api::Serving,
+    mount: Mount,
+) -> Result<(), NodeError> {
+    // The other nodes keep this node's write locks for the next daemon.
+    services.exchange.announce_restart().await;
+    parts.pass_on_leadership().await;
+    services.backups.hand_over().await;
+    api.stop(API_TIMEOUT).await;
+    wiring::pause_for_restart(&parts.context.databases, move || mount.leave()).await
+}
+
+/// Finishes the last writes and the backup, and unmounts. The inner result is that of unmounting.
+async fn stop(
+    parts: &Parts,
+    services: &Services,
+    api: api::Serving,
+    mount: Mount,
+) -> Result<Result<(), NodeError>, NodeError> {
+    let databases = &parts.context.databases;
     finish_writes(databases, Arc::clone(&mount.files)).await?;
     if parts.context.membership.leads() {
         // No next leader may follow that would upload the last transactions. The backup logs its own failures.
         let _ = services.backups.back_up_as_leader(BackupRequest::default(), BACKUP_TIMEOUT).await;
     }
-    parts.hand_over().await;
+    parts.pass_on_leadership().await;
     services.backups.hand_over().await;
     api.stop(API_TIMEOUT).await;
     let mounted_databases = Arc::clone(databases);
@@ -178,24 +223,25 @@ pub async fn run(
     };
     let unmounted = run_blocking(unmount).await?;
     fd_store::clear();
-    // A failure to unmount is reported only if there is no earlier error.
-    Ok(match outcome {
-        EngineExit::Stopped(Ok(())) => EngineExit::Stopped(unmounted.map_err(NodeError::from)),
-        outcome => outcome,
-    })
+    Ok(unmounted.map_err(NodeError::from))
+}
+
+/// Aborts long work on a database, such as a change of its journal mode.
+fn abort_long_work(databases: &AllDatabases) {
+    databases.shared().work.end(WORK_TIMEOUT);
 }
 
 /// Compacts the log, so that the next daemon replays it only from this point, and announces the stop if that is
 /// planned. Applications continue meanwhile.
 async fn prepare_next_start(parts: &Parts, services: &Services, signal: Option<Signal>) {
     let announce = async {
-        // SIGUSR1 says that something has failed, so that stop is not planned.
+        // `litefs-py serve` sends SIGUSR1 after a failure, so that stop is not planned.
         if signal.is_some_and(|signal| signal != Signal::USR1) {
             services.incidents.announce_stop().await;
         }
     };
     let (durable, ()) =
-        tokio::join!(timeout(DURABLE_TIMEOUT, parts.context.raft.compact()), announce);
+        tokio::join!(timeout(COMPACTION_TIMEOUT, parts.context.raft.compact()), announce);
     if !matches!(durable, Ok(Ok(()))) {
         tracing::info!(?durable, "the log was not compacted; the next start has more to replay");
     }
@@ -223,7 +269,7 @@ async fn start_services(
         expose_metrics.store(config.api.expose_metrics, Ordering::Relaxed);
         writes.set(write_settings(config));
         raft.set_compaction(compaction(config));
-        backups.set(&config.backup);
+        backups.apply_settings(&config.backup);
         webhooks.set(&config.webhooks);
     });
     // This task gives up the leadership when this node's disk has a fault.
@@ -255,9 +301,9 @@ fn start_engine(
     // This cannot fail, because nothing else sets the cell.
     let _ = parts.context.files.set(Arc::clone(&files));
     let databases = Arc::clone(&parts.context.databases);
-    let intake: Arc<dyn UploadImporter> =
-        Arc::new(TreeIntake { databases, files: Arc::clone(&files) });
-    let uploads = Uploads::open(&parts.directory.part("imports"), intake);
+    let importer: Arc<dyn UploadImporter> =
+        Arc::new(TreeAwareImporter { databases, files: Arc::clone(&files) });
+    let uploads = Uploads::open(&parts.directory.part("imports"), importer);
     let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
     Ok(EmbeddedEngine::new(config, &parts.context, services, uploads, Some(files)))
 }
@@ -274,22 +320,25 @@ fn end_mount_with_process(config: &Config) {
 
 /// Waits until readers see everything that was committed before the node started, and then marks the node as caught up.
 /// It returns only if that fails.
-async fn catch_up(parts: &Parts, newcomer: bool) -> Result<(), NodeError> {
+async fn catch_up(parts: &Parts, is_newcomer: bool) -> Result<(), NodeError> {
     let databases = &parts.context.databases;
     let committed = parts.context.raft.catch_up().await;
-    if newcomer {
-        open(parts).await?;
+    if is_newcomer {
+        open_databases(parts).await?;
     }
     databases.visibility().until_all_show(committed).await;
     databases.end_catching_up();
     std::future::pending().await
 }
 
-/// Calls [`open`], which takes longer with a longer log. Returns false if the node is told to stop meanwhile.
-async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result<bool, NodeError> {
+/// Calls [`open_databases`], which takes longer with a longer log. Returns false if the node is told to stop meanwhile.
+async fn open_databases_unless_stopped(
+    parts: &Parts,
+    signals: &mut StopSignals,
+) -> Result<bool, NodeError> {
     let open = async {
         let _ = timeout(FIRST_CATCH_UP_TIMEOUT, parts.context.raft.catch_up()).await;
-        open(parts).await
+        open_databases(parts).await
     };
     tokio::select! {
         opened = open => opened.map(|()| true),
@@ -300,7 +349,7 @@ async fn open_unless_stopped(parts: &Parts, signals: &mut StopSignals) -> Result
 
 /// Lets applications open the databases. A node that has just joined does so only once it has caught up. Otherwise it
 /// would show databases that were deleted long ago, while it replays the log.
-async fn open(parts: &Parts) -> Result<(), NodeError> {
+async fn open_databases(parts: &Parts) -> Result<(), NodeError> {
     let databases = &parts.context.databases;
     wiring::begin_to_serve(databases).await?;
     // This finds files that contradict the log before programs read them. The result is stored, and each status repeats

@@ -140,12 +140,12 @@ async fn blocking<T: Send + 'static>(
 
 /// Turns a complete upload into a database. If the upload names permissions, it first creates the database's entry in
 /// the tree with them.
-pub(super) struct TreeIntake {
+pub(super) struct TreeAwareImporter {
     pub databases: Arc<AllDatabases>,
     pub files: Arc<Files>,
 }
 
-impl UploadImporter for TreeIntake {
+impl UploadImporter for TreeAwareImporter {
     /// Fails if a database of this name exists.
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
         self.databases.must_be_free(name)

@@ -74,8 +74,8 @@ impl LitefsEngine {
     ) -> Result<Arc<Self>, NodeError> {
         let uploads = parts.directory.part("imports");
         let as_wal = config.journal == JournalPolicy::Wal;
-        let intake = Arc::new(LitefsIntake { litefs: Arc::clone(&litefs), as_wal });
-        let uploads = Uploads::open(&uploads, intake);
+        let importer = Arc::new(LitefsImporter { litefs: Arc::clone(&litefs), as_wal });
+        let uploads = Uploads::open(&uploads, importer);
         let uploads = uploads.map_err(NodeError::io("create the directory for imports"))?;
         let engine = Arc::new(Self {
             common: EmbeddedEngine::new(config, &parts.context, services, uploads, None),
@@ -372,13 +372,13 @@ impl Transfers for LitefsEngine {
 }
 
 /// Turns a complete upload into a database of LiteFS.
-pub struct LitefsIntake {
+pub struct LitefsImporter {
     pub litefs: Arc<Litefs>,
     /// Whether imported databases are switched to WAL mode, as the setting `journal: wal` demands.
     pub as_wal: bool,
 }
 
-impl UploadImporter for LitefsIntake {
+impl UploadImporter for LitefsImporter {
     /// Fails if this name cannot be used for a new database.
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
         self.litefs.must_be_free(name)

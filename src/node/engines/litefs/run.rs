@@ -152,7 +152,7 @@ pub async fn run(
     application.stop(signal).await;
     litefs.stop().await;
     // Raft's leadership is separate from the primary's role, and is passed on too.
-    parts.hand_over().await;
+    parts.pass_on_leadership().await;
     api.stop(API_TIMEOUT).await;
     Ok(outcome)
 }

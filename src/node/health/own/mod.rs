@@ -1,12 +1,15 @@
 //! Measures this node's health every second, and answers the members that ask for it.
 //!
-//! The health has two halves. The [`NodeInfo`] is known without waiting for the disk. The [`Condition`] has to be
-//! measured: whether the node is ready, which content of large files (*blocks*) it lacks, and the problems that its
-//! parts report. Before another node may stop, this one is asked for a *self-test*, which checks more thoroughly.
+//! A node's [`Health`] has two halves:
 //!
-//! The node also derives from all members' free space how large the *tree* may grow, which is the internal database
-//! that stores the ordinary files. A *witness* is a third machine without data, which lets one of two nodes continue
-//! alone.
+//! - The [`NodeInfo`] is known without waiting for the disk, and is put together for each answer.
+//! - The [`Condition`] has to be measured: whether the node is ready, which content of large files (*blocks*) it lacks,
+//!   and the problems that its parts report. The last one is stored in the [`HealthView`].
+//!
+//! Before another node may stop, this one is asked for a *self-test*, which measures afresh and more thoroughly. A
+//! *witness* is a third machine without data, which lets one of two nodes continue alone.
+
+mod tree_size;
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -14,7 +17,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::capacity::{CapacityMeter, MemberCapacity, size_limit};
+use super::capacity::CapacityMeter;
 use super::container;
 use super::disk::CheckDepth;
 use super::inspection::Inspector;
@@ -29,13 +32,13 @@ use crate::fd_store;
 use crate::incidents::Notifier;
 use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
-use crate::safety::{Clock, Condition, MemberHealth, NoCondition};
+use crate::safety::{Clock, Condition, MemberHealth, UnknownBecause};
 use crate::scrub::Scrubber;
 use litefs_py_api::Engine;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::engine::{BlockStatus, DiskMetrics, ProblemKind, SafetyProblem};
+use litefs_py_base::engine::{BlockStatus, DataDifference, ProblemKind, SafetyProblem, Status};
+use litefs_py_base::not_added;
 use litefs_py_base::upgrade::UpgradeClaim;
-use litefs_py_base::{DatabaseName, NodeId, not_added};
 use litefs_py_config::shared_digests;
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
@@ -67,8 +70,8 @@ pub struct OwnHealth {
     restart: Mutex<RestartSupport>,
     /// With this lock, a disk that hangs blocks one thread instead of one for each measurement.
     meter: Arc<tokio::sync::Mutex<CapacityMeter>>,
-    /// The result of the last measurement of the free space.
-    room: Mutex<Option<Capacity>>,
+    /// How much space the disk had for ordinary files at the last measurement.
+    capacity: Mutex<Option<Capacity>>,
 }
 
 impl OwnHealth {
@@ -96,7 +99,7 @@ impl OwnHealth {
                 RestartSupport::Impossible
             }),
             meter: Arc::default(),
-            room: Mutex::default(),
+            capacity: Mutex::default(),
         })
     }
 
@@ -108,16 +111,17 @@ impl OwnHealth {
         let this = Arc::clone(self);
         context.tasks.spawn(async move {
             loop {
-                let condition = this.measure().await;
-                // The disk and the round trip stay `None`. The view adds this node's disk when it is read.
+                let condition = this.measure_with_timeout().await;
+                // The view adds this node's disk when it is read.
                 let health = MemberHealth {
                     condition,
                     clock: Some(Clock::at(signed_unix_ms())),
                     witness_clock: this.context.raft.witness_unix_ms().map(Clock::at),
-                    ..MemberHealth::unknown(NoCondition::NoAnswer)
+                    disk: None,
+                    round_trip: None,
                 };
-                this.view.note(this.context.peers.own_id(), health, this.message().standing);
-                this.limit_files();
+                this.view.note(this.context.peers.own_id(), health, Some(this.node_info()));
+                this.update_file_size_limit();
                 sleep(MEASURE_INTERVAL).await;
             }
         });
@@ -132,16 +136,20 @@ impl OwnHealth {
         *self.restart.lock() = RestartSupport::Announced;
     }
 
-    /// Answers a request for this node's health. [`HealthRequest::Exercise`] asks for the self-test.
+    /// Answers a request for this node's health.
     ///
     /// A long poll is held until the stamp, a hash of the health, differs from the one in the request.
     pub async fn answer(self: &Arc<Self>, request: HealthRequest) -> HealthResponse {
         let began = Instant::now();
         let callers_stamp =
-            if let HealthRequest::Change(stamp) = request { Some(stamp) } else { None };
+            if let HealthRequest::WaitForChange(stamp) = request { Some(stamp) } else { None };
         loop {
-            let condition = self.condition(request == HealthRequest::Exercise).await;
-            let health = Health { message: self.message(), condition };
+            let condition = if request == HealthRequest::SelfTest {
+                self.run_self_test().await
+            } else {
+                self.view.member(self.context.peers.own_id()).condition
+            };
+            let health = Health { envelope: self.node_info_message(), condition };
             let stamp = health.stamp();
             let has_changed = callers_stamp != Some(stamp);
             if has_changed || began.elapsed() >= HOLD_TIME {
@@ -152,35 +160,34 @@ impl OwnHealth {
                     sync_ms: self.view.disk.condition().sync_ms,
                     unix_ms: signed_unix_ms(),
                     witness_unix_ms: self.context.raft.witness_unix_ms(),
-                    data: self.context.raft.fingerprint(),
+                    fingerprint: self.context.raft.fingerprint(),
                 };
             }
             sleep(CHANGE_INTERVAL).await;
         }
     }
 
-    /// Returns the half of the health that never waits for the disk.
-    pub fn message(&self) -> NodeInfoMessage {
+    /// Returns the [`NodeInfo`] in the envelope in which it is sent.
+    pub fn node_info_message(&self) -> NodeInfoMessage {
+        NodeInfoMessage { info: Some(self.node_info()), ..NodeInfoMessage::default() }
+    }
+
+    fn node_info(&self) -> NodeInfo {
         let config = self.config.running();
-        let standing = NodeInfo {
+        NodeInfo {
             digests: shared_digests(&config),
             has_files: config.has_files(),
             restart: *self.restart.lock(),
-            room: *self.room.lock(),
+            capacity: *self.capacity.lock(),
             disk: self.view.disk.condition(),
-        };
-        NodeInfoMessage { standing: Some(standing), ..NodeInfoMessage::default() }
+        }
     }
 
-    /// Returns the condition as it was last measured, or as it is after a self-test.
-    async fn condition(self: &Arc<Self>, runs_self_test: bool) -> Result<Condition, NoCondition> {
-        if !runs_self_test {
-            return self.view.member(self.context.peers.own_id()).condition;
-        }
-        // The node does now what it will have to do when another one has stopped, so that a full disk shows before the
-        // stop. The timeouts of `_disk` and `_inspection` are ignored: a slow disk is reported as a fault anyway, and a
-        // slow inspection leaves its last findings in place.
-        let engine = self.engine().ok_or(NoCondition::NoAnswer)?;
+    /// Does now what the node will have to do when another one has stopped, so that a full disk shows before the stop.
+    async fn run_self_test(self: &Arc<Self>) -> Result<Condition, UnknownBecause> {
+        // The timeouts of `_disk` and `_inspection` are ignored: a slow disk is reported as a fault anyway, and a slow
+        // inspection leaves its last findings in place.
+        let engine = self.engine().ok_or(UnknownBecause::NoAnswer)?;
         let (barrier, witness, targets, _disk, _inspection) = tokio::join!(
             engine.barrier(BARRIER_TIMEOUT),
             timeout(STEP_TIMEOUT, self.context.raft.refresh_witness()),
@@ -188,7 +195,7 @@ impl OwnHealth {
             timeout(STEP_TIMEOUT, self.view.disk.inspect(CheckDepth::SelfTest)),
             timeout(STEP_TIMEOUT, self.inspector.inspect(Arc::clone(&engine))),
         );
-        let mut condition = self.measure().await?;
+        let mut condition = self.measure_with_timeout().await?;
         condition.not_ready = condition.not_ready.or(barrier.err().map(|why| why.to_string()));
         condition.backup_obstacle = targets.unwrap_or_else(|_| Some(NO_ANSWER.to_owned()));
         if witness.is_err()
@@ -200,67 +207,46 @@ impl OwnHealth {
     }
 
     /// Measures the free space and the condition on a thread that may block, and gives up after a timeout.
-    async fn measure(self: &Arc<Self>) -> Result<Condition, NoCondition> {
+    async fn measure_with_timeout(self: &Arc<Self>) -> Result<Condition, UnknownBecause> {
         let this = Arc::clone(self);
         let measured = async move {
             let mut meter = Arc::clone(&this.meter).lock_owned().await;
             let measure = move || {
-                let room = this.measure_room(&mut meter);
-                *this.room.lock() = room;
-                this.measure_condition()
+                let capacity = this.measure_capacity(&mut meter);
+                *this.capacity.lock() = capacity;
+                this.assemble_condition()
             };
-            tokio::task::spawn_blocking(measure).await.map_err(NoCondition::failed)?
+            tokio::task::spawn_blocking(measure).await.map_err(UnknownBecause::failed)?
         };
-        timeout(MEASURE_TIMEOUT, measured).await.unwrap_or(Err(NoCondition::NoAnswer))
+        timeout(MEASURE_TIMEOUT, measured).await.unwrap_or(Err(UnknownBecause::NoAnswer))
     }
 
     /// Assembles the condition from the engine's status and the node's parts. This may wait for the disk.
-    fn measure_condition(&self) -> Result<Condition, NoCondition> {
-        let status = self.engine().ok_or(NoCondition::NoAnswer)?.status();
-        let joining = || "it began without a log, and may not vote yet".to_owned();
-        let not_ready = status
-            .stuck
-            .or(status.not_ready.into_iter().next())
-            .or_else(|| (!self.context.raft.may_vote()).then(joining));
-        // If this node's databases contradict its log, the tree cannot be read. The checks that need it are then skipped
-        // instead of failing, so that the other members still get a condition that reports the contradiction.
+    fn assemble_condition(&self) -> Result<Condition, UnknownBecause> {
+        let status = self.engine().ok_or(UnknownBecause::NoAnswer)?.status();
+        // If this node's databases contradict its log, the ordinary files cannot be read. The checks that need them are
+        // then skipped, so that the other members still get a condition that reports the contradiction.
         let files = match self.context.files.get() {
             Some(files) if !self.context.databases.has_other_history() => Some(files),
             _ => None,
         };
         let blocks = match files {
-            Some(files) => files.fetcher.count_blocks().map_err(NoCondition::failed)?,
+            Some(files) => files.fetcher.count_blocks().map_err(UnknownBecause::failed)?,
             None => BlockStatus::default(),
         };
-        let unreachable = status.members.into_iter().filter(|member| !member.reachable);
-        // Collect the problems that the node's parts report.
-        let mut problems = self.applications.problems();
-        problems.extend(
-            self.context.files.get().iter().flat_map(|files| files.locks.problems(&status.name)),
-        );
-        problems.extend(self.inspector.problems());
-        problems.extend(self.notifier.problems());
-        problems.extend(container::problems(&status.name));
-        if files.map_or(Ok(false), |files| files.has_set_aside()).map_err(NoCondition::failed)? {
+        let mut problems = self.problems_of_parts(&status.name);
+        if files.map_or(Ok(false), |files| files.has_set_aside()).map_err(UnknownBecause::failed)? {
             let text = "lost+found on the mount has writes that did not reach their files";
             problems.push(SafetyProblem::new(ProblemKind::LostAndFound, "", text));
         }
-        // A file lists the applications that this machine's setup has not added. One that exists by now is no problem.
-        for (name, why) in not_added::read(&self.context.config.data_dir) {
-            if status.applications.iter().all(|known| known.name != name) {
-                let text = format!("{name}: {} has not added it: {why}", status.name);
-                problems.push(SafetyProblem::new(ProblemKind::ApplicationNotAdded, &name, text));
-            }
-        }
+        problems.extend(self.applications_not_added(&status));
         // This file says that the machine has taken its turn in a rolling upgrade.
         let claim =
-            UpgradeClaim::read(&self.context.config.data_dir).map_err(NoCondition::failed)?;
-        // The status has the differences that all members have found, and this node reports only its own. One that
-        // names this node alone is between its files and its log.
-        let mut data_differences = self.view.own_data_differences();
-        let differences = status.data_differences.into_iter();
-        data_differences
-            .extend(differences.filter(|difference| difference.nodes == [&*status.name]));
+            UpgradeClaim::read(&self.context.config.data_dir).map_err(UnknownBecause::failed)?;
+        let not_ready = status.stuck.or(status.not_ready.into_iter().next());
+        let not_ready = not_ready.or_else(|| self.why_cannot_vote());
+        let unreachable = status.members.into_iter().filter(|member| !member.reachable);
+        let data_differences = self.own_data_differences(&status.name, status.data_differences);
         Ok(Condition {
             not_ready,
             blocks,
@@ -275,33 +261,44 @@ impl OwnHealth {
         })
     }
 
-    /// Measures how much room the disk has for the tree. Returns `None` if the file system does not report its size.
-    fn measure_room(&self, meter: &mut CapacityMeter) -> Option<Capacity> {
-        // The tree's size is read before the free space. If the tree grows in between, the result is then too small,
-        // which is safe, and not too large.
-        let tree = self.context.databases.find(&DatabaseName::tree());
-        let tree_bytes = tree.map_or(0, |tree| {
-            u64::from(tree.store().pages()) * u64::from(tree.store().page_size())
-        });
-        let disk = rustix::fs::statvfs(&self.context.config.data_dir)
-            .ok()
-            .filter(|disk| disk.f_blocks > 0)?;
-        let [bytes, free] =
-            [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-        Some(meter.measure(DiskMetrics { bytes, free }, tree_bytes))
+    fn why_cannot_vote(&self) -> Option<String> {
+        (!self.context.raft.may_vote())
+            .then(|| "it began without a log, and may not vote yet".to_owned())
     }
 
-    /// Sets the size limit of the tree from the members' last reports, so that files fill no member's disk.
-    pub(super) fn limit_files(&self) {
-        let Some(files) = self.context.files.get() else { return };
-        let known = self.context.peers.known();
-        let member = |id: &NodeId| MemberCapacity {
-            name: known.name_of(*id),
-            is_voter: known.voters.contains(id),
-            is_up: self.context.peers.is_up(*id),
-            room: self.view.last_room(*id),
-        };
-        let members: Vec<_> = known.members.keys().map(member).collect();
-        files.set_size_limit(size_limit(&members, self.context.peers.witness_votes()));
+    fn problems_of_parts(&self, own_name: &str) -> Vec<SafetyProblem> {
+        let mut problems = self.applications.problems();
+        problems.extend(
+            self.context.files.get().iter().flat_map(|files| files.locks.problems(own_name)),
+        );
+        problems.extend(self.inspector.problems());
+        problems.extend(self.notifier.problems());
+        problems.extend(container::problems(own_name));
+        problems
+    }
+
+    /// When this machine's setup fails to add an application to the cluster, it notes that in a file. This reports those
+    /// that the cluster still lacks.
+    fn applications_not_added(&self, status: &Status) -> Vec<SafetyProblem> {
+        let mut problems = Vec::new();
+        for (name, why) in not_added::read(&self.context.config.data_dir) {
+            if status.applications.iter().all(|known| known.name != name) {
+                let text = format!("{name}: {} has not added it: {why}", status.name);
+                problems.push(SafetyProblem::new(ProblemKind::ApplicationNotAdded, &name, text));
+            }
+        }
+        problems
+    }
+
+    /// The differences that this node has found itself: between its data and another member's, and between its database
+    /// files and its Raft log. The latter are those of `all` that name this node alone.
+    fn own_data_differences(
+        &self,
+        own_name: &str,
+        all: Vec<DataDifference>,
+    ) -> Vec<DataDifference> {
+        let mut own = self.view.own_data_differences();
+        own.extend(all.into_iter().filter(|difference| difference.nodes == [own_name]));
+        own
     }
 }
