@@ -167,7 +167,7 @@ pub fn found_cluster(
     // This is `None` unless the cluster starts from a backup.
     let restored = backup.download(&check_with_overrides(&setup.config, &config)?)?;
     // The old data is moved aside as late as possible: from here on, only the disk can fail.
-    let old_data = DataDirectory::vacate(data_dir).map_err(failed)?;
+    let old_data = DataDirectory::set_aside_for_new_cluster(data_dir).map_err(failed)?;
     if let Some(old_data) = old_data {
         eprint_line(&format!("the old data is kept in {}", old_data.display()));
     }

@@ -14,7 +14,9 @@ use super::output::{eprint_line, json, or_dash, print, size, table};
 use super::target::ConfigFile;
 use super::{Exit, Failure, block_on};
 use litefs_py_config::Config;
-use litefs_py_node::{BlockCount, DataDirectory, Recovered, Recovery, probe_voters, recover};
+use litefs_py_node::{
+    BlockCount, DataDirectory, RecoveryMode, RecoveryReport, probe_voters, recover,
+};
 
 /// The arguments of `litefs-py recover`.
 #[derive(Debug, clap::Args)]
@@ -50,8 +52,9 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             return Err(Failure::new(Exit::Unavailable, why));
         }
         // A preview changes nothing. Here it only serves to find out whether the cluster has a witness.
-        let preview =
-            || recover(&config, &directory, Recovery::Preview, now).map_err(|error| failed(&error));
+        let preview = || {
+            recover(&config, &directory, RecoveryMode::Preview, now).map_err(|error| failed(&error))
+        };
         if !responders.is_empty() && preview()?.witness.is_some() {
             let why = format!(
                 "{} answers, and may go on with the witness's vote. Start this node; or, if that one has lost its data, \
@@ -61,7 +64,8 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             return Err(Failure::new(Exit::Unavailable, why));
         }
     }
-    let recovery = if args.i_accept_data_loss { Recovery::CarryOut } else { Recovery::Preview };
+    let recovery =
+        if args.i_accept_data_loss { RecoveryMode::CarryOut } else { RecoveryMode::Preview };
     let recovered = recover(&config, &directory, recovery, now).map_err(|error| failed(&error))?;
     print(&if args.json { json(&recovered)? } else { render(&config, &recovered) })?;
     if args.i_accept_data_loss {
@@ -100,7 +104,7 @@ fn large_files(count: &BlockCount) -> String {
 }
 
 /// Describes what the survivor holds, and which members are or would be removed.
-fn render(config: &Config, recovered: &Recovered) -> String {
+fn render(config: &Config, recovered: &RecoveryReport) -> String {
     let rows: Vec<[String; 4]> = recovered
         .databases
         .iter()

@@ -37,11 +37,21 @@ pub type AppliedSettings = BTreeMap<String, AppliedSetting>;
 /// The last change of one shared setting that this node has applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppliedSetting {
-    /// The new value. Null means that the earlier changes of this setting were reverted.
+    /// The new value. Null removes the earlier changes of this setting, so that the configuration file counts again.
     pub value: Value,
-    /// The first element is the id of the change, and the second is always 0. The pair is the format of a cluster of
-    /// version 4, which had no settings in its log. There it is a time and the node that made the change.
+    /// The id of the change, and a node id of 0. The pair is the format of a cluster of version 4, which had no settings
+    /// in its log. There it is a time and the node that made the change.
     pub version: (u64, NodeId),
+}
+
+impl AppliedSetting {
+    fn new(value: Value, change_id: u64) -> Self {
+        Self { value, version: (change_id, NodeId(0)) }
+    }
+
+    fn change_id(&self) -> u64 {
+        self.version.0
+    }
 }
 
 /// Proposes changes of the shared settings, and applies those in the log to this node.
@@ -49,7 +59,7 @@ pub struct ClusterSettings {
     context: Arc<NodeContext>,
     /// The file in which `applied` is stored.
     path: PathBuf,
-    config: Arc<RuntimeConfig>,
+    runtime_config: Arc<RuntimeConfig>,
     applied: Mutex<AppliedSettings>,
     /// Held during [`Self::apply`], which waits for the disk. It is separate so that readers of `applied` do not wait.
     changing: Mutex<()>,
@@ -64,7 +74,7 @@ impl ClusterSettings {
         Arc::new(Self {
             path,
             context: Arc::clone(context),
-            config: Arc::clone(config),
+            runtime_config: Arc::clone(config),
             applied: Mutex::new(applied.unwrap_or_default()),
             changing: Mutex::default(),
         })
@@ -79,7 +89,8 @@ impl ClusterSettings {
     pub async fn change(self: &Arc<Self>, mut patch: Value) -> Result<(), ChangeError> {
         // Validate the whole patch before anything is changed.
         let patch_to_check = patch.clone();
-        let new_config = self.blocking(move |this| this.config.preview(&patch_to_check)).await?;
+        let new_config =
+            self.blocking(move |this| this.runtime_config.preview(&patch_to_check)).await?;
         let values = shared_values(&patch);
         // A node of the previous release does not know the newer kinds of receivers of notifications. It would reject
         // the change as invalid, and never try it again. So all nodes have to be upgraded first.
@@ -117,14 +128,15 @@ impl ClusterSettings {
         if let Value::Object(sections) = &mut patch {
             sections.retain(|key, _| !is_shared(key));
         }
-        self.blocking(move |this| this.config.change(&patch).map(drop)).await
+        self.blocking(move |this| this.runtime_config.change(&patch).map(drop)).await
     }
 
-    /// Waits until this node has applied the log entry `index`, and then applies the log's changes that are new to it.
+    /// Waits until this node has reached the log entry `index`, and then applies the changes of settings that are new to
+    /// it.
     ///
-    /// `index` must be recent. A node that is still replaying its log has an older change of a setting in its state.
-    /// That change would count as new, because its id differs from the remembered one, and would bring the old value
-    /// back.
+    /// `index` must be recent, such as that of an entry which was just proposed. A node that is still replaying its log
+    /// has an older change of a setting in its state. That change would count as new, because its id differs from the
+    /// remembered one, and would bring the old value back.
     pub async fn follow_log(self: &Arc<Self>, index: u64) -> Result<(), ChangeError> {
         self.context.raft.until_applied(index).await;
         self.blocking(Self::apply).await
@@ -135,15 +147,12 @@ impl ClusterSettings {
         let in_log = Arc::clone(self.context.raft.state().settings());
         let mut changes = AppliedSettings::new();
         for (key, setting) in in_log.iter() {
-            let is_applied = applied.get(key).is_some_and(|last| last.version.0 == setting.id);
+            let is_applied = applied.get(key).is_some_and(|last| last.change_id() == setting.id);
             if !is_applied
                 && is_shared(key)
                 && let Ok(value) = serde_json::from_str(&setting.json)
             {
-                changes.insert(
-                    key.clone(),
-                    AppliedSetting { value, version: (setting.id, NodeId(0)) },
-                );
+                changes.insert(key.clone(), AppliedSetting::new(value, setting.id));
             }
         }
         changes
@@ -158,7 +167,7 @@ impl ClusterSettings {
             return Ok(());
         }
         for (key, setting) in &changes {
-            match self.config.change(&patch_of(key, setting.value.clone())) {
+            match self.runtime_config.change(&patch_of(key, setting.value.clone())) {
                 // The change could not be stored. It is not remembered, so the next call tries it again.
                 Err(error @ ChangeError::Failed(_)) => return Err(error),
                 // An invalid change counts as applied, because trying it again would not help.

@@ -135,7 +135,7 @@ impl DataDirectory {
             |what| move |source| DataDirectoryError::Io { what, path: path.into(), source };
         durable::make_directory(path).map_err(failed("make"))?;
         let lock = lock_directory(path)?;
-        // `holder_is_dead` reads this process id. Its length is fixed, so one write replaces the previous one.
+        // `holder_is_exiting` reads this process id. Its length is fixed, so one write replaces the previous one.
         let holder = format!("{:010}\n", std::process::id());
         lock.write_all_at(holder.as_bytes(), 0).map_err(failed("lock"))?;
         if path.join(CONVERTING).exists() {
@@ -203,7 +203,7 @@ impl DataDirectory {
     ///
     /// # Errors
     /// The directory is in use, or a file operation failed.
-    pub fn vacate(path: &Path) -> Result<Option<PathBuf>, DataDirectoryError> {
+    pub fn set_aside_for_new_cluster(path: &Path) -> Result<Option<PathBuf>, DataDirectoryError> {
         let failed =
             |what| move |source| DataDirectoryError::Io { what, path: path.into(), source };
         let Some(owner) = read_identity(path)? else {
@@ -223,7 +223,7 @@ impl DataDirectory {
     }
 
     /// Whether the process that uses the directory was killed, and has not exited yet.
-    pub fn holder_is_dead(path: &Path) -> bool {
+    pub fn holder_is_exiting(path: &Path) -> bool {
         let Ok(holder) = fs::read_to_string(path.join("lock")) else { return false };
         let Ok(holder) = holder.trim().parse::<u32>() else { return false };
         Stat::read(holder).is_some_and(|stat| stat.is_exiting())
@@ -456,7 +456,7 @@ mod tests {
             DataDirectory::open(directory.path(), "c", 1),
             Err(DataDirectoryError::InUse(_))
         ));
-        assert!(!DataDirectory::holder_is_dead(directory.path()), "it is this process");
+        assert!(!DataDirectory::holder_is_exiting(directory.path()), "it is this process");
         drop(first);
         assert!(DataDirectory::open(directory.path(), "c", 1).unwrap().boot() > Boot(number));
     }
@@ -496,19 +496,22 @@ mod tests {
     fn a_new_cluster_of_the_same_name_does_not_reuse_the_old_data() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        assert_eq!(DataDirectory::vacate(&path.join("none")).unwrap(), None);
+        assert_eq!(DataDirectory::set_aside_for_new_cluster(&path.join("none")).unwrap(), None);
         let open = DataDirectory::open(path, "app", 1).unwrap();
-        assert!(matches!(DataDirectory::vacate(path), Err(DataDirectoryError::InUse(_))));
+        assert!(matches!(
+            DataDirectory::set_aside_for_new_cluster(path),
+            Err(DataDirectoryError::InUse(_))
+        ));
         fs::write(open.part("dbs").join("precious"), b"bytes").unwrap();
         drop(open);
         assert_eq!(DataDirectory::read_owner(path).unwrap(), Some(("app".to_owned(), 1)));
-        let kept = DataDirectory::vacate(path).unwrap().unwrap();
+        let kept = DataDirectory::set_aside_for_new_cluster(path).unwrap().unwrap();
         assert_eq!(fs::read(kept.join("dbs/precious")).unwrap(), b"bytes");
         let open = DataDirectory::open(path, "app", 1).unwrap();
         assert!(!open.part("dbs").join("precious").exists());
         open.leave("x").unwrap();
         assert!(DataDirectory::open(path, "app", 1).is_err());
-        assert_eq!(DataDirectory::vacate(path).unwrap(), None);
+        assert_eq!(DataDirectory::set_aside_for_new_cluster(path).unwrap(), None);
         assert!(DataDirectory::open(path, "app", 1).is_ok(), "a removed node begins a cluster");
     }
 

@@ -1,4 +1,5 @@
-//! The parts that every node runs, whichever engine replicates its databases, and how they stop.
+//! The parts that every node runs, whichever *engine* replicates its databases (the embedded one or LiteFS), and how
+//! they stop.
 //!
 //! [`NodeContext`] has the parts that the services and their background tasks share. [`Parts`] adds those that only the
 //! node's main task owns. The engine uses its methods to learn that the node has to stop, and to give up the

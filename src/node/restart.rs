@@ -29,7 +29,7 @@ pub async fn open_data_directory(
     loop {
         let opened = DataDirectory::open(&config.data_dir, &config.cluster, config.node.id);
         let in_use = matches!(opened, Err(DataDirectoryError::InUse(_)));
-        let is_dead = in_use && DataDirectory::holder_is_dead(&config.data_dir);
+        let is_dead = in_use && DataDirectory::holder_is_exiting(&config.data_dir);
         let timeout = if is_dead { RELEASE_TIMEOUT } else { KILL_VISIBLE_TIMEOUT };
         if !in_use || started.elapsed() > timeout {
             return opened;

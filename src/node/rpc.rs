@@ -90,7 +90,8 @@ impl RpcHandler for Calls {
     }
 }
 
-/// Decodes a call to one of the node's services, runs it, and encodes the answer.
+/// Decodes a call to one of the node's services, runs it, and encodes the answer. A call arrives here only if its number
+/// is in [`METHODS`].
 async fn answer(
     services: &Services,
     from: NodeId,

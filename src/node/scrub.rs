@@ -16,8 +16,8 @@ use litefs_py_base::engine::Copy;
 use litefs_py_base::{DatabaseName, Incarnation};
 use litefs_py_mesh::{Call, HandlerError, calls};
 
-/// The pause after each MiB of a scheduled scrub. It limits the scrub to about 100 MB/s, which leaves most of the
-/// disk's time to others.
+/// The pause after each MiB of a scheduled scrub. It limits the scrub to about 200 MB/s on the fastest disk, and leaves
+/// time for other programs.
 const PAUSE_PER_MIB: Duration = Duration::from_millis(5);
 /// The delay of the first scrub, which leaves the disk to applications after a start.
 const FIRST_PAUSE: Duration = Duration::from_secs(10);

@@ -87,7 +87,7 @@ pub(super) async fn start(
         let paused = Arc::clone(&paused_mount);
         tasks.spawn(embedded::end_mount_after_deadline(paused, Arc::clone(databases), time_left));
     }
-    let write_service = wiring::write_service(databases);
+    let write_service = wiring::create_write_service(databases);
 
     // Any part can stop the node by sending the reason for a failure.
     let (failure_sender, failure_receiver) = watch_channel(None);

@@ -284,7 +284,7 @@ fn keep_newer<T, K: Ord>(
     }
 }
 
-/// Reads a file of JSON. A missing or damaged one counts as empty, because the other nodes have the same.
+/// Reads a file of JSON. A missing or damaged one counts as empty, because other nodes usually have a copy.
 fn read_json<T: Default + DeserializeOwned>(path: &Path) -> io::Result<T> {
     match std::fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),

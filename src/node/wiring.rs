@@ -1,7 +1,7 @@
 //! Builds the *write path*, starts it, and pauses it for a restart.
 //!
 //! The write path, in the crate `commit`, takes a transaction from SQLite through the Raft log to the *store*, which
-//! holds the databases' files. A starting node calls [`open_store`], [`Wiring::build`] and [`write_service`], then
+//! holds the databases' files. A starting node calls [`open_store`], [`Wiring::build`] and [`create_write_service`], then
 //! starts Raft, and finally calls [`begin_to_serve`]. Nothing here depends on real network connections, the mount or
 //! the configuration file, so the simulation in the tests builds its nodes with the same code.
 
@@ -31,10 +31,10 @@ pub const WRITERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a daemon waits before a restart to learn whether its last transactions are committed. The next daemon can
 /// learn that too.
-const VERDICTS_TIMEOUT: Duration = Duration::from_millis(200);
+const COMMIT_OUTCOME_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Opens the store. If `has_inherited_mount`, applications still have databases open, and these are opened as the
-/// previous daemon left them. If that fails, `end_mount` is called, and the store is opened as after a reboot.
+/// previous daemon left them. If that fails, `end_mount` is called, and the store is opened without resuming.
 /// `socket` is that of the API.
 pub fn open_store(
     data_dir: &Path,
@@ -65,7 +65,7 @@ pub fn open_staged(data_dir: &Path) -> io::Result<Arc<dyn StagedFiles>> {
 /// What the write path is built from.
 pub struct Wiring<'a> {
     pub data_dir: &'a Path,
-    /// The API's socket.
+    /// The API's socket, beside which the write path keeps the counters that it shares with applications' supervisors.
     pub socket: &'a Path,
     /// The number of this start of the node.
     pub boot: Boot,
@@ -103,7 +103,7 @@ impl Wiring<'_> {
 
 /// Creates the arbiter, which hands out the write locks while this node leads, and the service that answers other
 /// nodes. It is called once, after inherited databases were resumed and before Raft starts.
-pub fn write_service(databases: &Arc<AllDatabases>) -> Service {
+pub fn create_write_service(databases: &Arc<AllDatabases>) -> Service {
     Service {
         group: Arc::clone(&databases.shared().group),
         arbiter: databases.create_arbiter(Arc::new(SystemClock::default())),
@@ -137,6 +137,6 @@ pub async fn pause_for_restart(
         paused_databases.closing().give_back_unused_locks();
     };
     run_blocking(leave).await?;
-    databases.closing().until_decided(VERDICTS_TIMEOUT).await;
+    databases.closing().until_decided(COMMIT_OUTCOME_TIMEOUT).await;
     Ok(())
 }

@@ -409,7 +409,7 @@ async fn serve(sim: &Arc<Sim>, life: Life) -> Result<(), Box<dyn Error>> {
     } else {
         databases.resume_without_mount()?;
     }
-    let writes = wiring::write_service(&databases);
+    let writes = wiring::create_write_service(&databases);
     let arbiter = Arc::clone(&writes.arbiter);
     let (fatal, mut failed) = watch::channel(None);
     let member = |id: &NodeId| (*id, Member { name: format!("n{}", id.0), address: String::new() });

@@ -500,14 +500,14 @@ impl Cluster<'_> {
 ///
 /// If the fd store does not hold the node's mount, a killed process can hang forever in a request to that mount, which
 /// it would have to answer itself. The caller then passes `data_dir`, the node's data directory. Its lock file names the
-/// process, so `holder_is_dead` can see that this was killed and has not exited, without waiting for the timeout.
+/// process, so `holder_is_exiting` can see that this was killed and has not exited, without waiting for the timeout.
 async fn ends_by_itself(process: &Child, data_dir: Option<&Path>) -> bool {
     let deadline = Instant::now() + STOP_TIMEOUT;
     while Instant::now() < deadline {
         if tokio::time::timeout(POLL_INTERVAL, process.wait()).await.is_ok() {
             return true;
         }
-        if data_dir.is_some_and(DataDirectory::holder_is_dead) {
+        if data_dir.is_some_and(DataDirectory::holder_is_exiting) {
             return false;
         }
     }

@@ -80,24 +80,24 @@ struct Entry {
     #[serde(rename = "__REALTIME_TIMESTAMP")]
     time_us: String,
     #[serde(rename = "MESSAGE")]
-    message: Option<Message>,
+    message: Option<FieldValue>,
     /// If a unit exceeds journald's rate limit, journald writes an entry with the number of dropped lines in this
     /// field. It does so before the unit's next line, and `--unit` includes that entry.
     #[serde(rename = "N_DROPPED")]
-    dropped_count: Option<Message>,
+    dropped_count: Option<FieldValue>,
 }
 
 /// The value of a field of the journal. One with control characters, or that is not UTF-8, is an array of bytes.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Message {
+enum FieldValue {
     Text(String),
     Bytes(Vec<u8>),
     /// An entry that has a field twice has a list of its values.
     Several(Vec<Self>),
 }
 
-impl Message {
+impl FieldValue {
     fn text(&self) -> String {
         match self {
             Self::Text(text) => text.clone(),
@@ -114,7 +114,7 @@ impl Entry {
                 "[{} lines are missing here, because they exceeded the journal's rate limit]",
                 count.text()
             ),
-            None => self.message.as_ref().map_or_default(Message::text),
+            None => self.message.as_ref().map_or_default(FieldValue::text),
         };
         if text.len() > LINE_BYTES_MAX {
             text.truncate(text.floor_char_boundary(LINE_BYTES_MAX));
@@ -124,23 +124,32 @@ impl Entry {
     }
 }
 
-/// Reads the application's log on this machine. The names of its units come from a file that only root can write, so a
-/// client of the API cannot choose whose journal it reads.
+/// Reads the application's log on this machine.
 async fn read_local(name: &str, request: &LogRequest) -> Result<ApplicationLog> {
     if !is_valid_name(name) {
         return Err(ApplicationError::Unknown(name.to_owned()));
     }
-    if let Some(directory) = std::env::var_os(DEV_APPLICATIONS_VARIABLE) {
-        let file = LogFile::in_directory(&Path::new(&directory).join(name));
-        let request = request.clone();
-        let joined = tokio::task::spawn_blocking(move || file.read(&request)).await;
-        let read = joined.unwrap_or_else(|error| Err(error.into()));
-        let log = read.map_err(|error| unavailable(&format!("cannot read the log: {error}")))?;
-        // `is_kept` says that this source has a log of the application. Otherwise the journal is tried.
-        if log.is_kept {
-            return Ok(log);
-        }
+    if let Some(log) = read_dev_file(name, request).await? {
+        return Ok(log);
     }
+    read_journal(name, request).await
+}
+
+/// Returns `None` unless this is a node of `litefs-py dev` that has a log of the application.
+async fn read_dev_file(name: &str, request: &LogRequest) -> Result<Option<ApplicationLog>> {
+    let Some(directory) = std::env::var_os(DEV_APPLICATIONS_VARIABLE) else { return Ok(None) };
+    let file = LogFile::in_directory(&Path::new(&directory).join(name));
+    let request = request.clone();
+    let joined = tokio::task::spawn_blocking(move || file.read(&request)).await;
+    let read = joined.unwrap_or_else(|error| Err(error.into()));
+    let log = read.map_err(|error| unavailable(&format!("cannot read the log: {error}")))?;
+    let exists = log.is_kept;
+    Ok(exists.then_some(log))
+}
+
+/// The names of the application's units come from a file that only root can write, so a client of the API cannot choose
+/// whose journal it reads.
+async fn read_journal(name: &str, request: &LogRequest) -> Result<ApplicationLog> {
     let units_file = Path::new(GUARDS_DIRECTORY).join(name).join(LOG_UNITS_FILE);
     let units = tokio::fs::read_to_string(units_file).await.unwrap_or_default();
     if units.is_empty() {
@@ -158,7 +167,7 @@ async fn read_local(name: &str, request: &LogRequest) -> Result<ApplicationLog> 
     let log = timeout(READ_TIMEOUT, collect(command, request)).await;
     let mut log = log.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
     if is_backwards {
-        // The answer always has its oldest line first.
+        // The answer has its oldest line first, with `first_cursor` at that line and `cursor` at the newest.
         log.lines.reverse();
         std::mem::swap(&mut log.first_cursor, &mut log.cursor);
     }

@@ -31,7 +31,7 @@ use super::exec;
 use super::guards::Guards;
 use super::messages::unavailable;
 use super::spare_connections::{SPARE_TIME, SpareConnections};
-use litefs_py_api::{Tunnel, TunnelRequest};
+use litefs_py_api::{ByteStream, Tunnel, TunnelRequest};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::ApplicationError;
 use litefs_py_mesh::client_source::connect_for;
@@ -77,7 +77,7 @@ struct TunnelOptions {
 
 /// How an attempt to open a tunnel has ended, if that makes the other attempts needless.
 enum FinalOutcome {
-    Opened(Connection),
+    Opened(Box<dyn ByteStream>),
     /// The holder itself has refused, so a detour would not help.
     Refused(ApplicationError),
 }
@@ -138,11 +138,11 @@ pub async fn open(
                     timeout(SPARE_TIMEOUT, request_tunnel(spare, name, epoch, options, client))
                         .await
             {
-                return Ok(FinalOutcome::Opened(opened));
+                return Ok(FinalOutcome::Opened(Box::new(opened.into_stream())));
             }
             let connection = dial(coordinator, node).await?;
             match request_tunnel(connection, name, epoch, options, client).await {
-                Ok((opened, _)) => Ok(FinalOutcome::Opened(opened)),
+                Ok((opened, _)) => Ok(FinalOutcome::Opened(Box::new(opened.into_stream()))),
                 Err(error) if options.is_detour => Err(error),
                 Err(error) => Ok(FinalOutcome::Refused(error)),
             }
@@ -165,9 +165,7 @@ pub async fn open(
     let raced = timeout(OPEN_TIMEOUT, select_ok(attempts)).await;
     let (outcome, _) = raced.map_err(|_| unavailable("its machine did not answer in time"))??;
     match outcome {
-        FinalOutcome::Opened(connection) => {
-            Ok(Tunnel { stream: Box::new(connection.into_stream()), permit })
-        }
+        FinalOutcome::Opened(stream) => Ok(Tunnel { stream, permit }),
         FinalOutcome::Refused(error) => Err(error),
     }
 }

@@ -109,7 +109,8 @@ impl Drills {
     }
 
     /// Returns the drill that is due now, if any. All databases are tested at `drill_interval` and after a failure, and
-    /// the changed ones at `drill_changed_interval`. An interval of zero turns those drills off.
+    /// the changed ones at `drill_changed_interval`. If the first is zero there are no drills at all, and if the second
+    /// is zero there are none of changed databases.
     fn due_order(
         &self,
         url: &str,
@@ -168,19 +169,9 @@ impl Drills {
         nodes.shuffle(&mut rand::rng());
         let mut failure = None;
         for node in nodes.into_iter().chain([own_id]) {
-            failure = loop {
-                let stage = if node == own_id {
-                    self.start_or_poll(order)
-                } else {
-                    DrillCall::call(&self.context.peers, node, order, ANSWER_TIMEOUT)
-                        .await
-                        .unwrap_or_else(DrillStage::impossible)
-                };
-                match stage {
-                    DrillStage::Running => sleep(POLL_INTERVAL).await,
-                    DrillStage::Ended(findings) => return (node, findings),
-                    DrillStage::Impossible(why) => break Some(why),
-                }
+            failure = match self.run_on(node, order).await {
+                Ok(findings) => return (node, findings),
+                Err(why) => Some(why),
             };
             tracing::warn!(
                 url = order.url,
@@ -190,6 +181,28 @@ impl Drills {
             );
         }
         (own_id, DrillFindings { failure, ..DrillFindings::default() })
+    }
+
+    /// Polls `node` until it has done the drill. The error says why it cannot.
+    async fn run_on(
+        self: &Arc<Self>,
+        node: NodeId,
+        order: &DrillOrder,
+    ) -> Result<DrillFindings, String> {
+        loop {
+            let stage = if node == self.context.peers.own_id() {
+                self.start_or_poll(order)
+            } else {
+                DrillCall::call(&self.context.peers, node, order, ANSWER_TIMEOUT)
+                    .await
+                    .unwrap_or_else(DrillStage::impossible)
+            };
+            match stage {
+                DrillStage::Running => sleep(POLL_INTERVAL).await,
+                DrillStage::Ended(findings) => return Ok(findings),
+                DrillStage::Impossible(why) => return Err(why),
+            }
+        }
     }
 
     /// Begins the drill on this node if the order is new, and returns how far it is. While a drill from an earlier

@@ -45,10 +45,9 @@ pub struct Webhooks {
     source: Arc<EventSource>,
     /// Reads and writes the cursors in the Raft log.
     leader_metadata: LeaderMetadata,
-    /// The configured webhooks.
-    settings: watch::Sender<Vec<Configured>>,
+    configured: watch::Sender<Vec<Configured>>,
     /// The cursors that this node has moved as the leader, until they are stored.
-    moved: Mutex<Cursors>,
+    unstored_cursors: Mutex<Cursors>,
     /// The progress of each webhook by URL, while this node leads.
     progress: Mutex<BTreeMap<String, Progress>>,
 }
@@ -57,8 +56,8 @@ pub struct Webhooks {
 #[derive(Clone, PartialEq)]
 struct Configured {
     settings: WebhookSettings,
-    /// The last event id at the time when this node learned of the webhook. A webhook without a cursor begins there.
-    first_id: u64,
+    /// The cursor of a webhook that has none in the log: the id of the last event before this node learned of it.
+    initial_cursor: u64,
 }
 
 /// How the delivery to one webhook is going.
@@ -79,8 +78,8 @@ impl Webhooks {
             context: Arc::clone(context),
             source: Arc::clone(source),
             leader_metadata: leader_metadata.clone(),
-            settings: watch::Sender::default(),
-            moved: Mutex::default(),
+            configured: watch::Sender::default(),
+            unstored_cursors: Mutex::default(),
             progress: Mutex::default(),
         });
         webhooks.set(&context.config.webhooks);
@@ -89,17 +88,17 @@ impl Webhooks {
 
     /// Replaces the list of webhooks.
     pub fn set(&self, all: &[WebhookSettings]) {
-        self.settings.send_modify(|configured| {
-            let with_first_id = |settings: &WebhookSettings| {
+        self.configured.send_modify(|configured| {
+            let with_initial_cursor = |settings: &WebhookSettings| {
                 let previous =
                     configured.iter().find(|previous| previous.settings.url == settings.url);
                 Configured {
                     settings: settings.clone(),
-                    first_id: previous
-                        .map_or_else(|| self.source.last_id(), |previous| previous.first_id),
+                    initial_cursor: previous
+                        .map_or_else(|| self.source.last_id(), |previous| previous.initial_cursor),
                 }
             };
-            *configured = all.iter().map(with_first_id).collect();
+            *configured = all.iter().map(with_initial_cursor).collect();
         });
     }
 
@@ -115,27 +114,27 @@ impl Webhooks {
     /// Delivers while this node leads, and begins again whenever the settings or the leadership change. Runs until the
     /// node stops.
     pub async fn run(self: Arc<Self>, engine: Arc<dyn Engine>) {
-        let mut settings = self.settings.subscribe();
+        let mut configured_changes = self.configured.subscribe();
         let mut leadership = self.context.group.leadership();
         let mut term = 0;
         loop {
             self.progress.lock().clear();
-            let configured = settings.borrow().clone();
+            let configured = configured_changes.borrow().clone();
             let current = *leadership.borrow();
             // Cursors that were not stored in an earlier term are dropped. The log says where this term continues.
             if term != current.term {
                 term = current.term;
-                self.moved.lock().clear();
+                self.unstored_cursors.lock().clear();
             }
             let deliveries = configured.iter().map(|webhook| {
-                self.deliver(&engine, &webhook.settings, current.term, webhook.first_id)
+                self.deliver(&engine, &webhook.settings, current.term, webhook.initial_cursor)
             });
             let lead = join(join_all(deliveries), self.store_cursors(current.term));
             // `lead` runs only while this node is a working leader (`ready`), and never ends by itself. A change drops
             // it, which cancels all deliveries. The two channels fail only when the node stops.
             let goes_on = tokio::select! {
                 _ = lead, if current.ready && !configured.is_empty() => false,
-                changed = settings.wait_for(|new| *new != configured) => changed.is_ok(),
+                changed = configured_changes.wait_for(|new| *new != configured) => changed.is_ok(),
                 changed = leadership.wait_for(|new| *new != current) => changed.is_ok(),
             };
             if !goes_on {
@@ -144,19 +143,19 @@ impl Webhooks {
         }
     }
 
-    /// Delivers events to one webhook, until this future is dropped. `first_id` is its cursor if it has none yet.
+    /// Delivers events to one webhook, until this future is dropped. `initial_cursor` is its cursor if it has none yet.
     async fn deliver(
         &self,
         engine: &Arc<dyn Engine>,
         settings: &WebhookSettings,
         term: u64,
-        first_id: u64,
+        initial_cursor: u64,
     ) {
         let WebhookSettings { url, databases, types, .. } = settings;
-        let mut last_recorded_id = self.retry(url, || self.resume(url, term, first_id)).await;
+        let mut recorded_cursor = self.retry(url, || self.resume(url, term, initial_cursor)).await;
         let filter = EventFilter { databases: databases.clone(), types: types.clone() };
         let mut batches =
-            subscribe(&self.source, engine, EventStart::AfterId(last_recorded_id), filter).await;
+            subscribe(&self.source, engine, EventStart::AfterId(recorded_cursor), filter).await;
         let webhook = Webhook::new(&self.context.config.cluster, settings);
         while let Some(batch) = batches.next().await {
             let events: Arc<[Event]> = batch.events.into();
@@ -164,44 +163,44 @@ impl Webhooks {
             while sent < events.len() {
                 sent += self.retry(url, || post(webhook.clone(), Arc::clone(&events), sent)).await;
             }
-            // The new cursor goes into `moved`, from which `store_cursors` writes it into the log.
+            // `store_cursors` later writes the new cursor into the log.
             let is_worth_storing =
-                |id: &u64| sent > 0 || id.abs_diff(last_recorded_id) > IDLE_ENTRIES_MAX;
+                |id: &u64| sent > 0 || id.abs_diff(recorded_cursor) > IDLE_ENTRIES_MAX;
             if let Some(id) = batch.cursor.filter(is_worth_storing) {
-                self.moved.lock().insert(url.clone(), id);
-                last_recorded_id = id;
+                self.unstored_cursors.lock().insert(url.clone(), id);
+                recorded_cursor = id;
             }
         }
     }
 
-    /// Returns the id after which a webhook continues. A webhook without a cursor gets `first_id`, which is stored in the
-    /// log before this returns. Otherwise a later leader would treat the webhook as new too, and skip events.
+    /// Returns the id after which a webhook continues. A webhook without a cursor gets `initial_cursor`, which is
+    /// stored in the log before this returns. Otherwise a later leader would treat the webhook as new too, and skip events.
     async fn resume(
         &self,
         url: &str,
         term: u64,
-        first_id: u64,
+        initial_cursor: u64,
     ) -> Result<u64, LeaderMetadataError> {
-        let moved = self.moved.lock().get(url).copied();
+        let moved = self.unstored_cursors.lock().get(url).copied();
         if let Some(id) = moved.or(self.leader_metadata.cursor(url).await?) {
             return Ok(id);
         }
         self.leader_metadata
-            .move_cursors(term, [(url.to_owned(), first_id)].into())
+            .move_cursors(term, [(url.to_owned(), initial_cursor)].into())
             .await
-            .map(|()| first_id)
+            .map(|()| initial_cursor)
     }
 
     /// Writes the cursors that have moved into the log, at intervals, for as long as this node leads.
     async fn store_cursors(&self, term: u64) {
         loop {
             tokio::time::sleep(STORE_INTERVAL).await;
-            let moved = self.moved.lock().clone();
+            let moved = self.unstored_cursors.lock().clone();
             if !moved.is_empty()
                 && self.leader_metadata.move_cursors(term, moved.clone()).await.is_ok()
             {
                 // A cursor that has moved again meanwhile stays for the next round.
-                self.moved.lock().retain(|url, id| moved.get(url) != Some(id));
+                self.unstored_cursors.lock().retain(|url, id| moved.get(url) != Some(id));
             }
         }
     }
@@ -213,25 +212,26 @@ impl Webhooks {
         step: impl Fn() -> F,
     ) -> T {
         // Updates the progress, and returns whether the previous attempt had failed.
-        let record_attempt = |trying_since, failure| {
-            let previous =
-                self.progress.lock().insert(url.to_owned(), Progress { trying_since, failure });
+        let record = |progress: Progress| {
+            let previous = self.progress.lock().insert(url.to_owned(), progress);
             previous.is_some_and(|previous| previous.failure.is_some())
         };
-        let since = Some(Instant::now());
+        let trying_since = Some(Instant::now());
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        record_attempt(since, None);
+        record(Progress { trying_since, failure: None });
         loop {
             match step().await {
                 Ok(value) => {
-                    if record_attempt(None, None) {
+                    let was_failing = record(Progress::default());
+                    if was_failing {
                         tracing::info!(url = without_tokens(url), "the webhook works again");
                     }
                     return value;
                 }
                 Err(error) => {
                     let why = error.to_string();
-                    if !record_attempt(since, Some(why.clone())) {
+                    let was_failing = record(Progress { trying_since, failure: Some(why.clone()) });
+                    if !was_failing {
                         tracing::warn!(
                             url = without_tokens(url),
                             why,

@@ -5,9 +5,11 @@
 //! the notifications and the heartbeat. What counts as an incident, and when a message is due, is decided in the crate
 //! `events`.
 
+mod activity;
+mod gossip;
 mod notifier;
 mod service;
 
+pub use gossip::IncidentsCall;
 pub use notifier::{Notifier, NotifyTestCall};
 pub use service::IncidentService;
-pub use service::IncidentsCall;

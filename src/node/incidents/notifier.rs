@@ -83,8 +83,8 @@ impl Delivery {
         messages.chain(config.heartbeat.clone().map(Self::Heartbeat)).collect()
     }
 
-    /// Carries the delivery out. Returns why it has failed, or `None` on success.
-    async fn run(self) -> Option<String> {
+    /// Returns why the delivery has failed, or `None` on success.
+    async fn run_and_report_failure(self) -> Option<String> {
         let done = tokio::task::spawn_blocking(move || match &self {
             Self::Message(receiver, message) => {
                 receiver.channel().map_or(Ok(()), |channel| deliver(channel, message))
@@ -96,6 +96,11 @@ impl Delivery {
             Err(error) => Some(error.to_string()),
         }
     }
+}
+
+/// The names of all destinations in the configuration.
+fn destinations(config: &Config) -> Vec<String> {
+    Delivery::tests(config).iter().map(Delivery::destination).collect()
 }
 
 impl Notifier {
@@ -124,14 +129,12 @@ impl Notifier {
         self.failures.lock().iter().map(problem).collect()
     }
 
-    /// Begins the deliveries that are due now. `scope` says what this node reports on, and is `None` if another node is
-    /// the one that sends.
+    /// Begins the deliveries that are due now. `scope` says whether this node speaks for the cluster or for a minority
+    /// without a quorum. It is `None` if another node is the one that sends.
     pub fn notify(self: &Arc<Self>, status: &Status, scope: Option<ReportingScope>, now_ms: i64) {
         let config = self.config.running();
-        // Forget the failures that this node will not retry. `Delivery::tests` serves here to list all destinations.
-        let is_configured = |name: &String| {
-            Delivery::tests(&config).iter().any(|delivery| delivery.destination() == *name)
-        };
+        // Forget the failures that this node will not retry.
+        let is_configured = |name: &String| destinations(&config).contains(name);
         self.failures.lock().retain(|name, _| scope.is_some() && is_configured(name));
         let Some(scope) = scope else { return };
         // A delivery records its success in the history before it leaves `busy`. So `busy` is read first. In the other
@@ -142,20 +145,18 @@ impl Notifier {
                 let Some(channel) = receiver.channel() else { continue };
                 let (id, name) = (&channel.id(), &channel.to_string());
                 let recipient = Recipient { id, name, after: receiver.after };
-                // A topic is one incident about which this receiver is owed a message.
-                let topics = MessageScheduler { status, list, scope, now_ms }.due(&recipient);
-                if busy.contains(name) || topics.is_empty() {
+                // These are the incidents about which this receiver is owed a message.
+                let owed = MessageScheduler { status, list, scope, now_ms }.due(&recipient);
+                if busy.contains(name) || owed.is_empty() {
                     continue;
                 }
-                // The attempt is recorded now, and the delivery only once it has succeeded.
-                list.merge(topics.iter().flat_map(|topic| topic.attempted(id, now_ms)));
-                let incidents = topics.iter().map(|topic| topic.summary(now_ms)).collect();
-                let delivery = Delivery::Message(
-                    receiver.clone(),
-                    Arc::new(Message::from_incidents(incidents, status)),
-                );
+                // The history gets an entry for the attempt now, and one for the delivery once that has succeeded.
+                list.merge(owed.iter().flat_map(|incident| incident.attempted(id, now_ms)));
+                let summaries = owed.iter().map(|incident| incident.summary(now_ms)).collect();
+                let message = Arc::new(Message::from_incidents(summaries, status));
+                let delivery = Delivery::Message(receiver.clone(), message);
                 let on_success =
-                    topics.iter().flat_map(|topic| topic.delivered(id, now_ms)).collect();
+                    owed.iter().flat_map(|incident| incident.delivered(id, now_ms)).collect();
                 self.begin(delivery, on_success, Duration::ZERO);
             }
             if let Some(url) = &config.heartbeat
@@ -180,7 +181,7 @@ impl Notifier {
         self.busy.lock().insert(destination.clone());
         let this = Arc::clone(self);
         self.context.tasks.spawn(async move {
-            if let Some(why) = delivery.run().await {
+            if let Some(why) = delivery.run_and_report_failure().await {
                 if this.failures.lock().insert(destination.clone(), why.clone()).is_none() {
                     tracing::warn!("{destination} cannot be notified: {why}; it is tried again");
                 }
@@ -226,7 +227,7 @@ impl Notifier {
             node: self.context.config.node.name.clone(),
             receiver: Some(delivery.destination()),
             is_command: matches!(&delivery, Delivery::Message(receiver, _) if receiver.command.is_some()),
-            failure: delivery.run().await,
+            failure: delivery.run_and_report_failure().await,
         };
         join_all(Delivery::tests(&self.config.running()).into_iter().map(send_test)).await
     }

@@ -5,26 +5,22 @@
 //! applications, as it applies them from the log. Problems are found by polling the status. Among the nodes that reach
 //! each other only one records problems and sends notifications (see [`IncidentService::reporting_scope`]).
 
-use std::collections::BTreeSet;
-use std::fs::File;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use futures::future::join_all;
-use parking_lot::Mutex;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
+use super::activity::Activity;
+use super::gossip::IncidentGossip;
 use super::notifier::Notifier;
 use crate::events::{ApplicationsChange, Recorder};
-use crate::health::{HealthView, connection_change};
+use crate::health::HealthView;
 use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_api::Engine;
-use litefs_py_base::NodeId;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::console::{Incident, IncidentKind, RestoreNote};
 use litefs_py_base::engine::Status;
@@ -32,9 +28,7 @@ use litefs_py_events::incidents::{
     ApplyContext, IncidentEntry, IncidentList, InstanceTracker, ProblemObserver, ReportingScope,
     end_outages, one_line,
 };
-use litefs_py_members::{History, Peers};
-use litefs_py_mesh::{Call, CallError, calls};
-use litefs_py_supervision::{Job, Tasks};
+use litefs_py_members::History;
 
 /// How often the status is read, apart from the changes of connections.
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -97,7 +91,7 @@ impl IncidentService {
             };
             let (reporting_scope, now_ms) = (self.reporting_scope(&status), signed_unix_ms());
             let receivers = self.notifier.receivers();
-            self.activity.observe(&status);
+            self.activity.update(&status);
             let goes_on = self.history.update(|list| {
                 // What a node sees while it stops says nothing about the cluster.
                 if self.stop_announced.load(Ordering::SeqCst) {
@@ -124,18 +118,22 @@ impl IncidentService {
 
     /// Returns what this node reports on, or `None` if another node is the one that records problems and notifies.
     ///
-    /// With a quorum, the leader reports. Without one, this node leaves it to any member that it reaches and that has a
-    /// lower id or is ready. A ready member has a leader, so only this node is cut off, and its view is stale.
+    /// With a quorum, the leader reports on the whole cluster. Without one, the reachable member with the lowest id
+    /// reports for the minority. But if a reachable member is ready, it has a leader. Then only this node is cut off, and
+    /// it reports nothing.
     fn reporting_scope(&self, status: &Status) -> Option<ReportingScope> {
         if status.quorum.ok {
             return self.context.membership.leads().then_some(ReportingScope::Cluster);
         }
         let defers_to = |node| {
             let condition = self.health.member(node).condition;
-            condition.is_ok_and(|condition| node < status.id || condition.not_ready.is_none())
+            condition.is_ok_and(|condition| {
+                let is_ready = condition.not_ready.is_none();
+                node < status.id || is_ready
+            })
         };
-        (!self.context.peers.others().into_iter().any(defers_to))
-            .then_some(ReportingScope::Minority)
+        let is_deferring = self.context.peers.others().into_iter().any(defers_to);
+        if is_deferring { None } else { Some(ReportingScope::Minority) }
     }
 
     /// Turns each applied change of the applications into incidents.
@@ -149,7 +147,7 @@ impl IncidentService {
                 Err(RecvError::Closed) => return,
             };
             let name_of = |node| self.context.peers.name_of(node);
-            let entry = ApplyContext {
+            let apply_context = ApplyContext {
                 index,
                 now_ms: signed_unix_ms(),
                 name: &self.context.config.node.name,
@@ -158,7 +156,7 @@ impl IncidentService {
             };
             let receivers = self.notifier.receivers();
             self.history.update(|list| {
-                let incidents = instances.apply((&before, &after), &entry, list);
+                let incidents = instances.apply((&before, &after), &apply_context, list);
                 // While a starting node replays its log, the changes are old and would get the wrong time. They only update
                 // `instances`, and are not recorded.
                 if !self.context.databases.is_catching_up() {
@@ -223,117 +221,5 @@ fn end_stops(
         .filter(|name| *name == status.name || is_removed(name));
     for name in ended.collect::<Vec<_>>() {
         list.end(IncidentKind::MemberStopped, &name, now_ms);
-    }
-}
-
-calls! {
-    /// Sends all incidents that this node knows of. The receiver merges them into its own.
-    pub IncidentsCall = 120: Json<Vec<IncidentEntry>> => Json<()>;
-}
-
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How often new members are looked for, and how soon a call that has failed is repeated.
-const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Sends this node's incidents to each member, whenever they change and whenever that member connects.
-#[derive(Clone)]
-pub struct IncidentGossip {
-    pub peers: Peers,
-    pub history: Arc<History>,
-}
-
-impl IncidentGossip {
-    /// Starts a task for each member, also for those that join later. Runs until the node stops.
-    pub async fn run(self, tasks: Tasks) {
-        let mut followed = BTreeSet::new();
-        loop {
-            for node in self.peers.others().into_iter().filter(|node| followed.insert(*node)) {
-                tasks.spawn(self.clone().keep_informed(node));
-            }
-            sleep(EXCHANGE_INTERVAL).await;
-        }
-    }
-
-    /// Sends the incidents to one member, and again after each change of them or of the connection.
-    async fn keep_informed(self, node: NodeId) {
-        let mut connections = self.peers.events();
-        let mut news = self.history.news();
-        loop {
-            news.mark_unchanged();
-            match self.inform(node).await {
-                Ok(()) => tokio::select! {
-                    _ = news.changed() => {}
-                    () = connection_change(&mut connections, node) => {}
-                },
-                Err(_) => sleep(EXCHANGE_INTERVAL).await,
-            }
-        }
-    }
-
-    /// Sends the incidents now, and returns when the members that are connected have answered.
-    pub async fn inform_all(&self) {
-        join_all(self.peers.others().into_iter().map(|node| self.inform(node))).await;
-    }
-
-    /// Sends all incidents to a member. One that is not connected is skipped without an error.
-    async fn inform(&self, node: NodeId) -> Result<(), CallError> {
-        if !self.peers.is_up(node) {
-            return Ok(());
-        }
-        // `update` serves only to read the list under its lock.
-        let entries = self.history.update(|list| list.entries().to_vec());
-        IncidentsCall::call(&self.peers, node, &entries, ANSWER_TIMEOUT).await
-    }
-}
-
-const STORE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Remembers when an application last ran on this machine. After a power cut of all machines, that is the only evidence
-/// of when its outage began.
-///
-/// The time is the modification time of an empty file, which is never synced. A node without applications writes
-/// nothing.
-pub struct Activity {
-    path: PathBuf,
-    last: Mutex<Option<SystemTime>>,
-    is_active: AtomicBool,
-}
-
-impl Activity {
-    pub fn open(path: PathBuf) -> Arc<Self> {
-        let last = path.metadata().and_then(|file| file.modified()).ok();
-        Arc::new(Self { path, last: Mutex::new(last), is_active: AtomicBool::new(false) })
-    }
-
-    /// When an application last ran here, in milliseconds since 1970.
-    pub fn last_ms(&self) -> Option<i64> {
-        let last = (*self.last.lock())?;
-        i64::try_from(last.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()
-    }
-
-    /// Notes whether an application runs here now. After a reboot, the log may still name this node as an application's
-    /// machine although nothing runs. So the application's supervisor must also report that it works steadily under the
-    /// current permission to run, which the epoch identifies.
-    pub fn observe(&self, status: &Status) {
-        let is_active = status.applications.iter().any(|application| {
-            let steady_epoch =
-                application.active_findings().and_then(|findings| findings.steady_epoch);
-            application.node.as_ref() == Some(&status.name) && steady_epoch == application.epoch
-        });
-        self.is_active.store(is_active, Ordering::Relaxed);
-    }
-
-    /// Updates the file at intervals, until the node stops. While this fails, an outage would be dated too early.
-    pub async fn store(self: Arc<Self>) {
-        let store = || async {
-            if !self.is_active.load(Ordering::Relaxed) {
-                return Ok(());
-            }
-            let (path, now) = (self.path.clone(), SystemTime::now());
-            *self.last.lock() = Some(now);
-            tokio::task::spawn_blocking(move || File::create(path)?.set_modified(now)).await?
-        };
-        Job::new("noting when an application last ran", STORE_INTERVAL).repeat(store).await;
     }
 }

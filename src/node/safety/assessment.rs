@@ -5,7 +5,7 @@
 //! level and advice, which `with_level` and `with_next_step` replace. The second argument of `Problem::new` is what the
 //! problem is about, and is empty for the whole cluster.
 //!
-//! The engine calls [`complete`] for every status. That calls [`assess`], which has one function for each area:
+//! The engine calls [`add_member_reports`] for every status. That calls [`assess`], which has one function for each area:
 //!
 //! - [`quorum_problems`]. A member is *unfit* if its disk or mount has a fault. A *witness* is a third voter without
 //!   data.
@@ -40,7 +40,11 @@ const START_SECONDS_MAX: u64 = 10;
 
 /// Adds what the members report to a status that has only this node's own view: the guards' findings, the missing
 /// blocks, and the cluster's safety. The `history` of incidents tells which problems follow from planned work.
-pub fn complete(mut status: Status, conditions: &ClusterHealth, history: &History) -> Status {
+pub fn add_member_reports(
+    mut status: Status,
+    conditions: &ClusterHealth,
+    history: &History,
+) -> Status {
     witness::set_has_one_copy(&mut status, conditions);
     for application in &mut status.applications {
         let findings = |node: &String| conditions.get(node).ok()?.guards.get(&application.name);
@@ -78,7 +82,7 @@ pub fn assess(status: &Status, conditions: &ClusterHealth) -> Safety {
 }
 
 /// Adapts the problems to the engine LiteFS, with which the node makes no backup and takes no witness.
-pub fn with_litefs(status: &Status, config: &Config) -> Safety {
+pub fn adapt_for_litefs(status: &Status, config: &Config) -> Safety {
     let adapt = |problem: Problem| match problem.kind {
         Kind::NoBackup => (!config.litefs.external_backup).then(|| {
             let text =
@@ -88,7 +92,7 @@ pub fn with_litefs(status: &Status, config: &Config) -> Safety {
         Kind::FewVoters => {
             Some(problem.with_next_step("add a machine with litefs-py token create and join"))
         }
-        // The lease of the primary can be vacant for long while Raft has a leader.
+        // `NoQuorum` also means that LiteFS has no primary, which can last long while Raft has a leader.
         Kind::NoQuorum if status.quorum.ok && !problem.is_planned => {
             Some(problem.with_level(Failing))
         }
@@ -211,7 +215,7 @@ fn application_problems(status: &Status, conditions: &ClusterHealth) -> Vec<Prob
         problems.extend(failed_instances(application));
         problems.extend(tie_problem(application, status));
     }
-    problems.extend(served_application(conditions));
+    problems.extend(serve_outage_problem(conditions));
     problems
 }
 
@@ -232,7 +236,7 @@ fn failed_instances(application: &ApplicationStatus) -> Option<Problem> {
 
 /// `litefs-py serve` runs the same application on every member, usually in containers. This reports that it works on
 /// none of them. It is no outage if the application is merely starting on all members.
-fn served_application(conditions: &ClusterHealth) -> Option<Problem> {
+fn serve_outage_problem(conditions: &ClusterHealth) -> Option<Problem> {
     let mut has_failed = false;
     for condition in conditions.all() {
         // A member without such a problem has a working application, so there is nothing to report.
@@ -272,7 +276,9 @@ fn tie_problem(application: &ApplicationStatus, status: &Status) -> Option<Probl
 
 /// Reports an operation, such as an update or a restore, that keeps the application from its clients. That is never
 /// safe.
-fn operation(ApplicationStatus { name, operation, .. }: &ApplicationStatus) -> Option<Problem> {
+fn operation_problem(
+    ApplicationStatus { name, operation, .. }: &ApplicationStatus,
+) -> Option<Problem> {
     let serves = |phase| matches!(phase, OperationPhase::Preparing | OperationPhase::Rolling);
     let operation = operation.as_ref().filter(|operation| !serves(operation.phase))?;
     let kind = operation.kind.as_str();
@@ -315,7 +321,7 @@ fn availability_problem(
     // A drained machine that could otherwise run the application.
     let drained = status.drained.iter().find(|node| application.guards.contains(node));
     let problem = |kind, what: &str| Problem::new(kind, name, format!("{name} {what}"));
-    if let Some(problem) = operation(application) {
+    if let Some(problem) = operation_problem(application) {
         return Some(problem);
     }
     // The arms for `Failed` go from the most specific advice to the least.

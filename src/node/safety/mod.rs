@@ -19,6 +19,6 @@ mod stop_check;
 mod tests;
 mod witness;
 
-pub use assessment::{complete, with_litefs};
+pub use assessment::{adapt_for_litefs, add_member_reports};
 pub use condition::{Clock, ClusterHealth, Condition, MemberHealth, UnknownBecause};
 pub use stop_check::check_stop;

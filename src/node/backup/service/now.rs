@@ -79,7 +79,7 @@ impl Backups {
             applied.await.map_err(|error| BackupRefusal::Unavailable(error.to_string()))?;
         let asked_at = Instant::now();
         let start_round = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
-            // With `take_over`, the uploader also writes to a target that another cluster has claimed.
+            // With `take_over`, the uploader continues even in a target that holds another cluster's backup.
             let progress = uploader.back_up_now(request.take_over);
             Box::pin(await_round(target.url.clone(), progress, asked_at, commit_index))
         };

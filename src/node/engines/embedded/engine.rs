@@ -1,4 +1,5 @@
 //! Answers the HTTP API for the embedded engine, which replicates the databases through the node's own Raft log.
+//! The LiteFS engine uses this type too, for the answers that both have in common.
 //!
 //! [`EmbeddedEngine`] implements the API's trait [`Engine`]. Most of this file assembles the status, the list of
 //! databases and the metrics from the node's parts. The rest passes requests on: changes of settings, switchovers of
@@ -407,7 +408,7 @@ impl EmbeddedEngine {
 
 impl Engine for EmbeddedEngine {
     fn status(&self) -> Status {
-        safety::complete(
+        safety::add_member_reports(
             self.own_status(),
             &self.services.health.conditions(),
             &self.context.leaders.history,

@@ -161,9 +161,12 @@ impl Engine for LitefsEngine {
         }
         status.serving = reported.running && mounted && !self.tasks.is_stopping();
         let services = &self.common.services;
-        let status =
-            safety::complete(status, &services.health.conditions(), &services.incidents.history);
-        let safety = safety::with_litefs(&status, &services.runtime_config.running());
+        let status = safety::add_member_reports(
+            status,
+            &services.health.conditions(),
+            &services.incidents.history,
+        );
+        let safety = safety::adapt_for_litefs(&status, &services.runtime_config.running());
         Status { safety, ..status }
     }
 

@@ -35,8 +35,9 @@ use crate::runtime_config::RuntimeConfig;
 use crate::safety::{Clock, Condition, MemberHealth, UnknownBecause};
 use crate::scrub::Scrubber;
 use litefs_py_api::Engine;
+use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::engine::{BlockStatus, DataDifference, ProblemKind, SafetyProblem, Status};
+use litefs_py_base::engine::{BlockStatus, DataDifference, ProblemKind, SafetyProblem};
 use litefs_py_base::not_added;
 use litefs_py_base::upgrade::UpgradeClaim;
 use litefs_py_config::shared_digests;
@@ -224,6 +225,8 @@ impl OwnHealth {
     /// Assembles the condition from the engine's status and the node's parts. This may wait for the disk.
     fn assemble_condition(&self) -> Result<Condition, UnknownBecause> {
         let status = self.engine().ok_or(UnknownBecause::NoAnswer)?.status();
+        let not_ready = status.stuck.or(status.not_ready.into_iter().next());
+        let not_ready = not_ready.or_else(|| self.why_cannot_vote());
         // If this node's databases contradict its log, the ordinary files cannot be read. The checks that need them are
         // then skipped, so that the other members still get a condition that reports the contradiction.
         let files = match self.context.files.get() {
@@ -234,18 +237,16 @@ impl OwnHealth {
             Some(files) => files.fetcher.count_blocks().map_err(UnknownBecause::failed)?,
             None => BlockStatus::default(),
         };
+        let unreachable = status.members.into_iter().filter(|member| !member.reachable);
         let mut problems = self.problems_of_parts(&status.name);
         if files.map_or(Ok(false), |files| files.has_set_aside()).map_err(UnknownBecause::failed)? {
             let text = "lost+found on the mount has writes that did not reach their files";
             problems.push(SafetyProblem::new(ProblemKind::LostAndFound, "", text));
         }
-        problems.extend(self.applications_not_added(&status));
+        problems.extend(self.applications_not_added(&status.name, &status.applications));
         // This file says that the machine has taken its turn in a rolling upgrade.
         let claim =
             UpgradeClaim::read(&self.context.config.data_dir).map_err(UnknownBecause::failed)?;
-        let not_ready = status.stuck.or(status.not_ready.into_iter().next());
-        let not_ready = not_ready.or_else(|| self.why_cannot_vote());
-        let unreachable = status.members.into_iter().filter(|member| !member.reachable);
         let data_differences = self.own_data_differences(&status.name, status.data_differences);
         Ok(Condition {
             not_ready,
@@ -279,11 +280,15 @@ impl OwnHealth {
 
     /// When this machine's setup fails to add an application to the cluster, it notes that in a file. This reports those
     /// that the cluster still lacks.
-    fn applications_not_added(&self, status: &Status) -> Vec<SafetyProblem> {
+    fn applications_not_added(
+        &self,
+        own_name: &str,
+        applications: &[ApplicationStatus],
+    ) -> Vec<SafetyProblem> {
         let mut problems = Vec::new();
         for (name, why) in not_added::read(&self.context.config.data_dir) {
-            if status.applications.iter().all(|known| known.name != name) {
-                let text = format!("{name}: {} has not added it: {why}", status.name);
+            if applications.iter().all(|known| known.name != name) {
+                let text = format!("{name}: {own_name} has not added it: {why}");
                 problems.push(SafetyProblem::new(ProblemKind::ApplicationNotAdded, &name, text));
             }
         }

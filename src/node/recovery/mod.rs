@@ -1,32 +1,33 @@
 //! Recovers a cluster from one surviving node after the quorum is permanently lost, for `litefs-py recover`.
 //!
 //! The node is stopped meanwhile. The command first checks that the others really are gone ([`probe_voters`]), and
-//! shows what the survivor holds ([`Recovery::Preview`]). [`Recovery::CarryOut`] then rewrites its Raft state, so that
-//! it is the only member. The others are listed as removed, and so is a *witness*, the third voter of a cluster of two.
+//! shows what the survivor holds ([`RecoveryMode::Preview`]). [`RecoveryMode::CarryOut`] then rewrites its Raft state,
+//! so that it is the only member. The others are listed as removed, and so is a *witness*, the third voter of a cluster
+//! of two.
+
+mod blocks;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io;
+use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 
-use super::data_directory::{BLOCKS, DataDirectory};
+pub use self::blocks::BlockCount;
+use self::blocks::count_blocks;
+use super::data_directory::DataDirectory;
 use super::error::NodeError;
 use super::upgrade::LegacyMetadata;
-use litefs_py_base::{Checksum, DatabaseName, NodeId, durable};
-use litefs_py_blocks::{Block, BlockStore};
+use litefs_py_base::{DatabaseName, NodeId, durable};
 use litefs_py_config::Config;
-use litefs_py_files::TreeCopy;
 use litefs_py_logic::cluster::WitnessRegistration;
 use litefs_py_members::{
     self as members, Certificates, MEMBERS_FILE, MemberList, Roster, RosterEntry, make_mesh,
 };
 use litefs_py_mesh::PeerEventKind;
 use litefs_py_raft::{Member, StagedDirectory, Survivor, force_new_cluster, inspect_survivor};
-use litefs_py_store::StoppedDatabase;
 use litefs_py_witness::{Client, WitnessError};
 
 /// How long the other members may take to connect.
@@ -35,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 /// What the survivor holds, and whether it has been made the only member.
 #[derive(Debug, Clone, Serialize)]
-pub struct Recovered {
+pub struct RecoveryReport {
     /// Seconds since 1970.
     pub at: u64,
     /// The last entry of its log.
@@ -55,7 +56,7 @@ pub struct Recovered {
     pub witness: Option<WitnessRegistration>,
 }
 
-impl Recovered {
+impl RecoveryReport {
     /// Makes the witness forget this cluster, so that a lost node that returns cannot borrow its vote and work alone.
     pub async fn release_witness(&self) -> Result<(), WitnessError> {
         let Some(WitnessRegistration { id, address, token }) = &self.witness else { return Ok(()) };
@@ -65,12 +66,12 @@ impl Recovered {
 
 /// Whether [`recover`] changes anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Recovery {
+pub enum RecoveryMode {
     Preview,
     CarryOut,
 }
 
-/// Reports what a stopped node holds. With [`Recovery::CarryOut`], also makes it the only member, and logs that in the
+/// Reports what a stopped node holds. With [`RecoveryMode::CarryOut`], also makes it the only member, and logs that in the
 /// file `recoveries` of the data directory.
 ///
 /// # Errors
@@ -78,15 +79,15 @@ pub enum Recovery {
 pub fn recover(
     config: &Config,
     directory: &DataDirectory,
-    recovery: Recovery,
+    mode: RecoveryMode,
     now: SystemTime,
-) -> Result<Recovered, NodeError> {
+) -> Result<RecoveryReport, NodeError> {
     let staged = StagedDirectory::open(&directory.part("staged"))
         .map_err(NodeError::io("open the staged files"))?;
     let staged = Arc::new(staged);
     let raft = directory.part("raft");
     let own_id = NodeId(config.node.id);
-    let survivor = if recovery == Recovery::CarryOut {
+    let survivor = if mode == RecoveryMode::CarryOut {
         let own_entry = config.members.iter().find(|member| member.id == config.node.id);
         let address = own_entry.map_or_default(|member| member.address.clone());
         force_new_cluster(
@@ -104,21 +105,21 @@ pub fn recover(
     let lost = survivor.members.iter().filter(|(id, _)| **id != own_id);
     // The tree is the internal database that lists the ordinary files.
     let tree = survivor.databases.get(&DatabaseName::tree());
-    let recovered = Recovered {
+    let recovered = RecoveryReport {
         at: now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
         last: survivor.last.map(|id| id.index),
         committed: survivor.committed.map(|id| id.index),
         databases: databases.collect(),
         blocks: tree.map(|tree| count_blocks(directory, tree.position.checksum)),
         lost: lost.map(|(_, member)| member.name.clone()).collect(),
-        done: recovery == Recovery::CarryOut,
+        done: mode == RecoveryMode::CarryOut,
         witness: survivor.witness.clone(),
     };
-    if recovery == Recovery::CarryOut {
-        let known = sole_member_list(config, &survivor);
-        store_recovery(directory, &recovered, &known)
+    if mode == RecoveryMode::CarryOut {
+        let new_members = sole_member_list(config, &survivor);
+        store_recovery(directory, &recovered, &new_members)
             .map_err(NodeError::io("record the recovery"))?;
-        members::remember(config, &known);
+        members::remember(config, &new_members);
     }
     Ok(recovered)
 }
@@ -169,70 +170,16 @@ pub async fn probe_voters(
 /// and the list of members.
 fn store_recovery(
     directory: &DataDirectory,
-    recovered: &Recovered,
-    known: &MemberList,
+    recovered: &RecoveryReport,
+    new_members: &MemberList,
 ) -> std::io::Result<()> {
-    // The backup may have transactions that only the lost nodes had. This lets the survivor continue it all the same.
+    // The backup may have transactions that only the lost nodes had. Giving up the cluster's *claims*, by which it
+    // recognises a backup as its own, lets the survivor continue that backup all the same.
     LegacyMetadata::abandon_claims(directory.path())?;
     let mut line = serde_json::to_vec(recovered)?;
     line.push(b'\n');
     let mut file = File::options().create(true).append(true).open(directory.part("recoveries"))?;
     file.write_all(&line)?;
     file.sync_all()?;
-    durable::write(&directory.part(MEMBERS_FILE), &serde_json::to_vec_pretty(known)?)
-}
-
-/// How much of the content of large files a stopped node has. That content is stored in blocks beside the tree, the
-/// internal database that lists the files.
-#[derive(Debug, Clone, Serialize)]
-#[serde(tag = "state", rename_all = "snake_case")]
-pub enum BlockCount {
-    Counted {
-        /// The size of the blocks that files use.
-        bytes: u64,
-        missing_bytes: u64,
-        /// If false, the log has later changes of the tree, whose blocks are not counted.
-        is_complete: bool,
-    },
-    Unknown {
-        why: String,
-    },
-}
-
-/// Counts the blocks on a stopped node's disk. `in_log` is the checksum that the tree has at the end of the node's log.
-pub fn count_blocks(directory: &DataDirectory, in_log: Checksum) -> BlockCount {
-    let store = BlockStore::new(directory.part(BLOCKS));
-    match used_blocks(directory) {
-        Ok((rows, checksum)) => {
-            let blocks = || rows.iter().map(|(_, block)| block);
-            BlockCount::Counted {
-                bytes: blocks().map(|block| block.bytes).sum(),
-                missing_bytes: blocks()
-                    .filter(|block| !store.has(block))
-                    .map(|block| block.bytes)
-                    .sum(),
-                is_complete: checksum == in_log,
-            }
-        }
-        Err(error) => BlockCount::Unknown { why: error.to_string() },
-    }
-}
-
-/// The blocks that the tree on this disk uses, and the checksum of that tree.
-fn used_blocks(directory: &DataDirectory) -> io::Result<(Vec<(i64, Block)>, Checksum)> {
-    let all = StoppedDatabase::list(&directory.part("dbs")).map_err(io::Error::other)?;
-    let tree = all.iter().find(|database| database.metadata.name == DatabaseName::tree());
-    let tree = tree.ok_or_else(|| io::Error::other("the list of the files is only in its log"))?;
-    let file = tree.open_with_wal().map_err(io::Error::other)?;
-    let checksum = file.checksum().map_err(io::Error::other)?;
-    if file.wal_end() == 0 {
-        return Ok((TreeCopy::used_blocks(&tree.path())?, checksum));
-    }
-    // The WAL has commits, so the node was killed. The daemon stores the WAL under a name that SQLite does not look for.
-    // So SQLite gets a temporary copy of the tree that includes the WAL's pages.
-    let copy = directory.part("tree-copy");
-    let copied = io::copy(&mut file.reader(), &mut File::create(&copy)?);
-    let rows = copied.and_then(|_| TreeCopy::used_blocks(&copy));
-    fs::remove_file(&copy)?;
-    Ok((rows?, checksum))
+    durable::write(&directory.part(MEMBERS_FILE), &serde_json::to_vec_pretty(new_members)?)
 }
