@@ -54,7 +54,6 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let conversion = Conversion { to, from, into, config: &config, check };
     let converted = while_showing("converting the databases", || convert(&conversion))
         .map_err(|error| failure(&error))?;
-    // `cut` says that an unfinished last transaction was left out, because LiteFS was stopped in the middle of it.
     for database in converted.databases.iter().filter(|database| database.has_dropped_transaction) {
         warn_of_dropped_transaction(&database.name);
     }
