@@ -1,4 +1,5 @@
-//! The parts that every node runs, whichever engine replicates its databases, and how they stop.
+//! The parts that every node runs, whichever *engine* replicates its databases (the embedded one or LiteFS), and how
+//! they stop.
 //!
 //! [`NodeContext`] has the parts that the services and their background tasks share. [`Parts`] adds those that only the
 //! node's main task owns. The engine uses its methods to learn that the node has to stop, and to give up the
@@ -90,7 +91,7 @@ impl Parts {
     }
 
     /// Hands leadership over, if this node leads: the other nodes then need not wait for an election.
-    pub async fn hand_over(&self) {
+    pub async fn pass_on_leadership(&self) {
         if !self.context.raft.leadership().borrow().is_leader {
             return;
         }
@@ -137,9 +138,9 @@ impl Parts {
     pub async fn stop(self, listening: Listening, apply_timeout: Duration) -> DataDirectory {
         let Self { context, directory, .. } = self;
         let databases = Arc::clone(&context.databases);
-        let kept =
+        let synced =
             run_blocking(move || databases.closing().make_applied_durable(apply_timeout)).await;
-        if let Err(error) = kept.and_then(|kept| Ok(kept?)) {
+        if let Err(error) = synced.and_then(|synced| Ok(synced?)) {
             tracing::warn!(%error, "cannot make the databases durable; the next start replays more of the log");
         }
         context.tasks.stop(TASKS_TIMEOUT).await;

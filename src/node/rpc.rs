@@ -90,7 +90,8 @@ impl RpcHandler for Calls {
     }
 }
 
-/// Decodes a call to one of the node's services, runs it, and encodes the answer.
+/// Decodes a call to one of the node's services, runs it, and encodes the answer. A call arrives here only if its number
+/// is in [`METHODS`].
 async fn answer(
     services: &Services,
     from: NodeId,
@@ -123,8 +124,8 @@ async fn answer(
         NodeInfoCall::NUMBER => {
             // A node announces its restart, so that the leader keeps its write locks for its next daemon.
             let theirs = NodeInfoCall::read_request(request)?;
-            services.exchange.update_return_time(from, &theirs);
-            NodeInfoCall::write_answer(&own_health.message())
+            services.exchange.update_lock_grace_period(from, &theirs);
+            NodeInfoCall::write_answer(&own_health.node_info_message())
         }
         APPLICATIONS_METHOD => services.applications.answer(request).await,
         OperateCall::NUMBER => {
