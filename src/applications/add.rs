@@ -8,7 +8,8 @@
 //! 3. [`adopt`] stops the original, copies the rest, and stores the definition.
 //! 4. The cluster records the definition in the Raft log as the *approved* one, which all machines may run. This
 //!    machine's guard starts it on trial: clients wait until it has passed its first health check.
-//! 5. If it passes, the other machines install it and become *standbys*. If not, the original is started again.
+//! 5. If it passes, the other machines install it and become *standbys*. If not, the original is started again, unless
+//!    clients may have written to the new application already.
 //!
 //! Steps 2 to 5 are an [`Operation`] in the Raft log, so the cluster finishes or undoes them if this process dies.
 
@@ -22,7 +23,7 @@ use crate::neighbours::{self, Ties};
 use crate::operation::{Operation, StartOutcome};
 use crate::request::Request;
 use crate::start::{
-    Placement, await_running, await_standbys, await_start, await_steadiness, not_running,
+    Placement, await_running, await_standbys, await_start, await_steadiness, not_running_error,
 };
 use crate::stored::{self, StoredDefinition};
 use crate::{original, plan, settings};
@@ -136,9 +137,10 @@ pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'
     // Let earlier commands end. If one was interrupted after it had stopped the original, that runs again now.
     cluster.check_service()?;
     cluster.await_other_operation()?;
-    original::settle_earlier(cluster)?;
+    original::finish_interrupted_addition(cluster)?;
     // Removing an application leaves an approval that names no definition.
     let last_approval = cluster.approval()?;
+    // Wait until the mount shows all that is committed.
     cluster.barrier()?;
     let mut given = request.given.clone();
     given.make_absolute(&cluster.config.mount.path);
@@ -207,7 +209,7 @@ pub fn resume(cluster: &Cluster<'_>) -> Result<Option<Placement>, Error> {
     if cluster.application()?.is_some_and(|it| it.state == ApplicationState::Stopped) {
         return Ok(None);
     }
-    placement(cluster, await_running(cluster)?).map(Some)
+    await_placement(cluster).map(Some)
 }
 
 /// The revision of an approval, which grows with each change. It is 0 if the name has never had one.
@@ -250,22 +252,17 @@ pub(crate) fn launch(
     operation.act(Action::Try)?;
     let original_to_compare = None;
     match await_start(cluster, &operation, original_to_compare)? {
-        StartOutcome::Passed | StartOutcome::Untested => {
-            placement(cluster, await_running(cluster)?)
-        }
+        StartOutcome::Passed | StartOutcome::Untested => await_placement(cluster),
         StartOutcome::Failed { why }
         | StartOutcome::TakenBack { why }
-        | StartOutcome::Halted { why, .. } => placement(cluster, Some(why)),
+        | StartOutcome::Halted { why, .. } => Err(not_running_error(cluster.app_name, &why)),
     }
 }
 
-/// Returns `failure` as an error, if there is one. Otherwise waits for the standbys, and returns where the application
-/// runs and could run. A failure does not remove the application.
-fn placement(cluster: &Cluster<'_>, failure: Option<String>) -> Result<Placement, Error> {
-    match failure {
-        Some(why) => Err(not_running(cluster.app_name, &why)),
-        None => await_standbys(cluster),
-    }
+/// Waits until the application runs and has its standbys. A failure does not remove the application.
+fn await_placement(cluster: &Cluster<'_>) -> Result<Placement, Error> {
+    await_running(cluster, |why| not_running_error(cluster.app_name, why))?;
+    await_standbys(cluster)
 }
 
 /// The plan to take over an application of this machine.
@@ -380,33 +377,39 @@ fn adopt(
     let outcome = match switched {
         Ok(_) => await_start(cluster, &operation, Some(adoption)),
         Err(failure) => {
-            operation.give_up(Action::Fail { why: one_line(&failure.to_string()) });
+            operation.take_back(Action::Fail { why: one_line(&failure.to_string()) });
             Err(failure)
         }
     };
-    // `settle` starts the original again if the cluster has undone the addition, and then removes the undo plan.
     if let Some(stored) = stored_undo_plan
-        && let Err(failure) = original::settle(cluster, stored)
+        && let Err(failure) = original::restart_if_taken_back(cluster, stored)
     {
         cluster.observer.print_line(&format!("{failure}; {SERVICE} goes on with that"));
     }
 
-    let failure = match outcome? {
+    await_added(cluster, adoption, outcome?)
+}
+
+/// Turns the outcome of the trial into the command's result, and watches an application that has passed it.
+fn await_added(
+    cluster: &Cluster<'_>,
+    adoption: &Adoption,
+    outcome: StartOutcome,
+) -> Result<(), Error> {
+    let name = cluster.app_name;
+    let to_error = |why: &str| not_running_error(name, why);
+    match outcome {
         // The cluster has undone the addition.
         StartOutcome::TakenBack { why } | StartOutcome::Halted { why, .. } => {
             let advice = format!("journalctl --identifier {name} has its log");
-            return Err(Error::Unavailable(format!("{name} was not added: {why}; {advice}")));
+            Err(Error::Unavailable(format!("{name} was not added: {why}; {advice}")))
         }
         // The trial has failed, but clients may have written already, so the application stays added.
-        StartOutcome::Failed { why } => Some(why),
+        StartOutcome::Failed { why } => Err(to_error(&why)),
         // A command without replicated directories only has to run. Anything else is watched until it runs steadily.
         StartOutcome::Passed | StartOutcome::Untested if adoption.is_plain() => {
-            await_running(cluster)?
+            await_running(cluster, to_error)
         }
-        StartOutcome::Passed | StartOutcome::Untested => await_steadiness(cluster)?,
-    };
-    match failure {
-        Some(why) => Err(not_running(name, &why)),
-        None => Ok(()),
+        StartOutcome::Passed | StartOutcome::Untested => await_steadiness(cluster, to_error),
     }
 }

@@ -109,6 +109,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_mins(15);
 pub const STOP_TIMEOUT: Duration = Duration::from_mins(11);
 
 /// The cluster as a command about one application sees it, through the node on this machine.
+// RENAME Cluster -> AppContext
 pub struct Cluster<'a> {
     pub node: Arc<dyn Node>,
     pub observer: &'static dyn ProgressObserver,

@@ -2,12 +2,12 @@
 //!
 //! The machines run an application from its *definition*, a stored description. Each deployed definition is a numbered
 //! *release* in the history. A [`Deployment`] records each step in the Raft log through an [`Operation`], so that the
-//! cluster can finish or undo it if this process dies.
+//! cluster can finish or undo it if this process dies, which it notices when the operation's lease runs out.
 //!
 //! [`Deployment::offer`] first announces the new definition, so that the machines fetch its images while the old one
 //! still runs. Then there are two [strategies](Strategy):
 //!
-//! - **Stop.** [`Deployment::save`] saves most of the data. [`Deployment::switch`] stops the application, saves the
+//! - **Stop.** [`Deployment::save_data`] saves most of the data. [`Deployment::switch`] stops the application, saves the
 //!   rest, and starts the new release, while clients wait for its first health check. If that fails, the release is
 //!   *taken back*: the earlier definition and the saved data return.
 //! - **Roll.** An application that runs on every machine keeps serving. [`Deployment::roll`] only makes a restore
@@ -19,7 +19,7 @@ use crate::definition::Definition;
 use crate::error::Error;
 use crate::local_copy::{LocalCopy, UndoCopy, has_room_to_undo};
 use crate::operation::{Operation, StartOutcome};
-use crate::start::{await_start, choices};
+use crate::start::{advice_on_failed_release, await_start};
 use crate::{backup, revert, settings};
 use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::ApplicationState;
@@ -45,7 +45,7 @@ pub enum Deployed {
 
 /// How the data from before the stop are kept.
 enum Saving {
-    None,
+    Skipped,
     Backup,
     Copy(Box<LocalCopy>),
 }
@@ -100,14 +100,14 @@ impl<'a> Deployment<'a> {
             operation,
             present,
             settings,
-            saving: Saving::None,
+            saving: Saving::Skipped,
             is_code_replaced: false,
         })
     }
 
     /// Removes from the history the releases whose data have expired from the backup. Then removes the stored
     /// definitions that no release uses, except the one with the id `offered`, which is about to be deployed.
-    pub fn expire(&self, offered: &str) -> Result<(), Error> {
+    pub fn prune_history(&self, offered: &str) -> Result<(), Error> {
         let cluster = self.cluster;
         let reach_ms = i64::try_from(cluster.config.backup.reach().as_millis()).unwrap_or(i64::MAX);
         let old_history = cluster.history()?;
@@ -133,7 +133,7 @@ impl<'a> Deployment<'a> {
         cluster.await_images()
     }
 
-    /// Replaces one instance after the other, in place of [`Self::save`] and [`Self::switch`].
+    /// Replaces one instance after the other, in place of [`Self::save_data`] and [`Self::switch`].
     pub fn roll(self) -> Result<Deployed, Error> {
         let directory = &self.settings.options.directory;
         roll_out(&self.operation, self.kind, directory, self.is_code_replaced)?;
@@ -141,7 +141,7 @@ impl<'a> Deployment<'a> {
     }
 
     /// Saves most of the data while the application still runs: in the backup, or else in a copy.
-    pub fn save(&mut self) -> Result<(), Error> {
+    pub fn save_data(&mut self) -> Result<(), Error> {
         let cluster = self.cluster;
         let directory = &self.settings.options.directory;
         check_can_save(cluster, &self.settings)?;
@@ -160,7 +160,7 @@ impl<'a> Deployment<'a> {
         let directory = &self.settings.options.directory;
         // `before` says where the data are kept, and `state` has their checksums.
         let (before, mut state) = match &mut self.saving {
-            Saving::None => return Ok(()),
+            Saving::Skipped => return Ok(()),
             Saving::Backup => backup::save(self.cluster, directory)?,
             Saving::Copy(copy) => copy.complete(self.cluster, directory)?,
         };
@@ -197,7 +197,7 @@ impl<'a> Deployment<'a> {
         let switched = self.stop_and_change(change).and_then(|()| self.operation.act(Action::Try));
         cluster.observer.progress("");
         if let Err(error) = switched {
-            self.operation.give_up(Action::Fail { why: one_line(&error.to_string()) });
+            self.operation.take_back(Action::Fail { why: one_line(&error.to_string()) });
             // If the operation has not ended, the data still have to be restored from the copy.
             if has_own_copy && cluster.history().is_ok_and(|history| history.operation.is_none()) {
                 remove_copies();
@@ -220,7 +220,7 @@ impl<'a> Deployment<'a> {
             StartOutcome::Untested => cluster.wait_for_guard().map(|()| Deployed::Stopped),
             StartOutcome::Failed { why } => Err(Error::ReleaseFailed(format!(
                 "{name} is not running: {why}\n{}",
-                choices(cluster, release)
+                advice_on_failed_release(cluster, release)
             ))),
             // The data are back, but the earlier code was overwritten, so nothing was started.
             StartOutcome::Halted { why, advice } => Err(Error::ReleaseFailed(format!(
@@ -315,7 +315,7 @@ fn roll_out(
     // While the leader does the work, print each machine once as it starts the new release. The callback returns
     // `None`, because this process never declares the release failed.
     let mut announced = Vec::new();
-    let start = operation.await_start(&mut |_| {
+    let start = operation.follow(&mut |_| {
         let instances = cluster.application()?.and_then(|it| it.instances).unwrap_or_default();
         for (node, instance) in instances {
             if !instance.is_outdated

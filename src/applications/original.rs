@@ -9,14 +9,15 @@ use crate::error::Error;
 use crate::remove::await_removal;
 use litefs_py_base::releases::ReleaseOutcome;
 
-/// Settles the undo plan that an earlier addition has left on this machine, if there is one.
-pub fn settle_earlier(cluster: &Cluster<'_>) -> Result<(), Error> {
-    StoredUndoPlan::take(&cluster.installation())?.map_or(Ok(()), |stored| settle(cluster, stored))
+/// Carries out or removes the undo plan that an earlier addition has left on this machine, if there is one.
+pub fn finish_interrupted_addition(cluster: &Cluster<'_>) -> Result<(), Error> {
+    StoredUndoPlan::take(&cluster.installation())?
+        .map_or(Ok(()), |stored| restart_if_taken_back(cluster, stored))
 }
 
 /// Carries out the undo plan if the addition was taken back, and removes it. Does nothing while the addition is under
 /// way.
-pub fn settle(cluster: &Cluster<'_>, stored: StoredUndoPlan) -> Result<(), Error> {
+pub fn restart_if_taken_back(cluster: &Cluster<'_>, stored: StoredUndoPlan) -> Result<(), Error> {
     let name = cluster.app_name;
     let undo_plan = &stored.undo_plan;
     cluster.barrier()?;

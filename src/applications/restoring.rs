@@ -4,9 +4,9 @@
 //! drives under a lease. The cluster then starts the applications again whatever becomes of the command, and never on a
 //! mixture of two states.
 //!
-//! The command calls [`Affected::begin`], [`Affected::back_up`] and [`Affected::pause`], restores within
-//! [`Affected::while_writing`], and calls [`Affected::start_all`]. After a failure, it calls [`Affected::cancel`] or
-//! [`Affected::take_back`] instead.
+//! The command calls [`Affected::begin`], [`Affected::back_up`] and [`Affected::stop_and_save`], restores within
+//! [`Affected::while_writing`], checks the result with [`Affected::compare`], and calls [`Affected::start_all`]. After a
+//! failure, it calls [`Affected::cancel`] or [`Affected::take_back`] instead.
 
 use std::path::Path;
 
@@ -46,7 +46,7 @@ pub fn note_on_code(name: &str, history: &ReleaseHistory, restored_ms: i64) -> O
 
 /// The operations of the applications that a restore affects.
 pub struct Affected<'a> {
-    operations: Vec<Participant<'a>>,
+    participants: Vec<Participant<'a>>,
 }
 
 /// One application's part in a restore.
@@ -60,7 +60,7 @@ impl<'a> Affected<'a> {
     /// Begins an operation for each application. Nothing is stopped yet. A [`Cluster`] is the connection to the node
     /// for one application, so `clusters` has one for each.
     pub fn begin(clusters: &'a [Cluster<'a>], status: &Status) -> Result<Self, Error> {
-        let mut operations = Vec::new();
+        let mut participants = Vec::new();
         for cluster in clusters {
             let name = cluster.app_name;
             let Some(application) = status.applications.iter().find(|it| it.name == name) else {
@@ -82,15 +82,15 @@ impl<'a> Affected<'a> {
             // A restore does not depend on the definition, so it names neither a revision of that nor its software.
             let (revision, software) = (None, "");
             let operation = Operation::begin(cluster, ReleaseKind::Restore, revision, software)?;
-            operations
+            participants
                 .push(Participant { operation, directory: application.options.directory.clone() });
         }
-        Ok(Self { operations })
+        Ok(Self { participants })
     }
 
     /// Brings the backup up to date while the applications still run.
     pub fn back_up(&self) -> Result<(), Error> {
-        self.operations.iter().try_for_each(|Participant { operation, directory }| {
+        self.participants.iter().try_for_each(|Participant { operation, directory }| {
             operation.cluster.node.back_up_moment(directory.as_ref()).map(drop)
         })
     }
@@ -100,25 +100,25 @@ impl<'a> Affected<'a> {
         let note = |cluster: &Cluster<'_>| {
             note_on_code(cluster.app_name, &cluster.history().ok()?, restored_ms)
         };
-        self.operations.iter().filter_map(|it| note(it.operation.cluster)).collect()
+        self.participants.iter().filter_map(|it| note(it.operation.cluster)).collect()
     }
 
-    /// Stops the applications and saves their data, for a restore to the time `from_ms`. `has_backup` says whether
+    /// Stops the applications and saves their data, for a restore to the time `restored_ms`. `has_backup` says whether
     /// [`Self::back_up`] has worked.
-    pub fn pause(&self, from_ms: i64, has_backup: bool) -> Result<(), Error> {
-        for Participant { operation, .. } in &self.operations {
+    pub fn stop_and_save(&self, restored_ms: i64, has_backup: bool) -> Result<(), Error> {
+        for Participant { operation, .. } in &self.participants {
             let Cluster { observer, app_name: name, .. } = operation.cluster;
             observer.print_line(&format!("stopping {name} for the restore"));
             operation.pause()?;
         }
-        for Participant { operation, directory } in &self.operations {
+        for Participant { operation, directory } in &self.participants {
             // Record the saved state, to which a failed restore goes back. If the data cannot be saved, that is no
             // error here: the restore itself decides whether it may replace them.
             if has_backup && let Ok((before, state)) = backup::save(operation.cluster, directory) {
                 operation.act(Action::SaveState { before, state })?;
             }
             // From this step on, the cluster knows that the data may be half changed.
-            operation.act(Action::Change { from_ms: Some(from_ms) })?;
+            operation.act(Action::Change { from_ms: Some(restored_ms) })?;
         }
         Ok(())
     }
@@ -127,10 +127,11 @@ impl<'a> Affected<'a> {
     /// restore was to remove what the backup lacks.
     pub fn compare(&self, restore: &mut InPlace<'_>, removes: bool) -> Result<(), Error> {
         // All applications share one node, so any of them can describe the mount.
-        let Some(first) = self.operations.first() else { return Ok(()) };
+        let Some(first) = self.participants.first() else { return Ok(()) };
         let mut differences =
             restore.differences(&first.operation.cluster.node.mount()?, removes)?;
-        differences.retain(|path| self.operations.iter().any(|it| path.starts_with(&it.directory)));
+        differences
+            .retain(|path| self.participants.iter().any(|it| path.starts_with(&it.directory)));
         if differences.is_empty() {
             Ok(())
         } else {
@@ -142,24 +143,24 @@ impl<'a> Affected<'a> {
     pub fn while_writing<T>(&self, work: impl FnOnce() -> T) -> Result<T, Error> {
         // This nests one call of `Operation::while_writing` for each operation, with `work` innermost.
         fn under<T>(
-            operations: &[Participant<'_>],
+            participants: &[Participant<'_>],
             work: Box<dyn FnOnce() -> T + '_>,
         ) -> Result<T, Error> {
-            match operations {
+            match participants {
                 [] => Ok(work()),
                 [first, rest @ ..] => first.operation.while_writing(|| under(rest, work))?,
             }
         }
-        under(&self.operations, Box::new(work))
+        under(&self.participants, Box::new(work))
     }
 
     /// Starts each application on the restored data, and returns the first failure.
     pub fn start_all(&self) -> Result<(), Error> {
         // `Try` starts an application. All are started before any is waited for.
         let requests: Vec<_> =
-            self.operations.iter().map(|it| it.operation.act(Action::Try)).collect();
+            self.participants.iter().map(|it| it.operation.act(Action::Try)).collect();
         let mut outcome = Ok(());
-        for (Participant { operation, .. }, request) in self.operations.iter().zip(requests) {
+        for (Participant { operation, .. }, request) in self.participants.iter().zip(requests) {
             // Each one is reported, also after another has failed.
             let started = request.and_then(|_| report_start(operation));
             outcome = outcome.and(started);
@@ -169,16 +170,16 @@ impl<'a> Affected<'a> {
 
     /// After a restore that has changed nothing, starts the applications that ran before it.
     pub fn cancel(&self, why: &str) {
-        self.operations
+        self.participants
             .iter()
-            .for_each(|it| it.operation.give_up(Action::Cancel { why: one_line(why) }));
+            .for_each(|it| it.operation.take_back(Action::Cancel { why: one_line(why) }));
     }
 
-    /// After a restore that has stopped halfway, brings the applications' earlier data back.
+    /// After a restore that has stopped halfway, fails the operations, and puts each application's saved data back.
     pub fn take_back(&self, why: &str) {
-        self.operations
+        self.participants
             .iter()
-            .for_each(|it| it.operation.give_up(Action::Fail { why: one_line(why) }));
+            .for_each(|it| it.operation.take_back(Action::Fail { why: one_line(why) }));
     }
 }
 
@@ -186,7 +187,7 @@ impl<'a> Affected<'a> {
 fn report_start(operation: &Operation<'_>) -> Result<(), Error> {
     let cluster = operation.cluster;
     let name = cluster.app_name;
-    let why = match operation.await_start(&mut |_| Ok(None))? {
+    let why = match operation.await_outcome()? {
         // The application was stopped before the restore, and stays so.
         StartOutcome::Untested => return Ok(()),
         StartOutcome::Passed => {

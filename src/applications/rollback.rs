@@ -273,7 +273,7 @@ impl<'a> Rollback<'a> {
         match data {
             DataSource::Present(Strategy::Roll) => deployment.roll(),
             DataSource::Present(Strategy::Stop(_)) => {
-                deployment.save()?;
+                deployment.save_data()?;
                 // The application's directory has a record of the images that have run on it, by which older ones are
                 // refused. The data stay here, so that record has to be cleared.
                 deployment.switch(|_| Ok(settings.forget_images()?))
@@ -281,7 +281,7 @@ impl<'a> Rollback<'a> {
             DataSource::Backup { backed_up, at_ms, .. } => {
                 // The download comes first, while the application still runs.
                 let mut prepared = backed_up.prepare(cluster)?;
-                deployment.save()?;
+                deployment.save_data()?;
                 deployment.switch(|operation| {
                     announce_change(operation, *at_ms)?;
                     BackedUpDirectory::replace_directory(cluster, &mut prepared)

@@ -65,12 +65,14 @@ pub fn show_progress(text: &str) {
 
 /// The size of a terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Size -> TerminalSize
 pub struct Size {
     pub columns: usize,
     pub lines: usize,
 }
 
 /// Returns the size of the terminal, or `None` if `out` is a file or a pipe.
+// RENAME terminal -> terminal_size
 pub fn terminal(out: &(impl IsTerminal + AsFd)) -> Option<Size> {
     if !out.is_terminal() {
         return None;

@@ -19,6 +19,7 @@ use litefs_py_config::Config;
 
 /// The options that choose the node to ask.
 #[derive(Debug, Clone, clap::Args)]
+// RENAME Target -> NodeArgs
 pub struct Target {
     /// The node's configuration file, which names its Unix socket.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]

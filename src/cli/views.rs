@@ -10,8 +10,8 @@ use std::fmt::Write as _;
 use unicode_width::UnicodeWidthStr;
 
 use super::output::{format_duration, or_dash, size, table, utc};
-use litefs_py_applications::start::describe_placement;
-pub use litefs_py_applications::start::{describe_problem, notes};
+pub use litefs_py_applications::start::describe_problem;
+use litefs_py_applications::start::{describe_notes, describe_placement};
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::engine::{
     BackupStatus, BlockStatus, DatabaseStatus, JournalMode, MemberRole, RaftRole, Role,
@@ -210,7 +210,7 @@ pub fn applications(status: &Status) -> String {
         if !application.proven_on.is_empty() {
             let _ = writeln!(text, "{name}: it has run on {}", application.proven_on.join(", "));
         }
-        text.extend(notes(application).map(|note| note + "\n"));
+        text.extend(describe_notes(application).map(|note| note + "\n"));
     }
     for node in &status.drained {
         let _ = writeln!(text, "{node} is drained; litefs-py app undrain {node} ends that");

@@ -209,7 +209,7 @@ impl Agent {
     /// cluster has undone the addition, the original is started again. If the addition has succeeded, the plan is removed.
     fn finish_interrupted_additions(&self) -> Result<(), Failure> {
         for name in StoredUndoPlan::applications(&self.installations) {
-            original::settle_earlier(&local_node::open_as_root(&self.target, &name)?)?;
+            original::finish_interrupted_addition(&local_node::open_as_root(&self.target, &name)?)?;
         }
         Ok(())
     }

@@ -21,6 +21,7 @@ pub struct Common {
 
 /// The arguments of a subcommand that acts on one application.
 #[derive(Debug, clap::Args)]
+// RENAME Named -> AppArgs
 pub struct Named {
     /// The name of the application.
     pub name: String,

@@ -16,7 +16,7 @@ use crate::progress::Progress;
 use crate::{Exit, Failure, block_on, views};
 use litefs_py_api::Client;
 use litefs_py_api::requests::{GetApplication, GetStatus};
-use litefs_py_applications::start::SteadinessCheck;
+use litefs_py_applications::start::{Steadiness, SteadinessCheck};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 
 /// The longest wait on one machine. The application's supervisor gives up a start long before this, unless it has an
@@ -55,8 +55,23 @@ async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Fail
     Err(Failure::new(Exit::Unavailable, why))
 }
 
-/// Waits until the application has worked on `node` for some seconds. The same is required of the applications that are
-/// *tied* to it, which means that they must run on the same machine and so have moved with it.
+/// Returns the application `name`, and those that are *tied* to it, which means that they must run on the same machine
+/// and so have moved with it. A tied one that an operator has stopped is not expected to run, and is left out.
+fn with_tied<'a>(all: &'a [ApplicationStatus], name: &str) -> Vec<&'a ApplicationStatus> {
+    let ties = all
+        .iter()
+        .find(|application| application.name == name)
+        .map_or_default(ApplicationStatus::ties);
+    let is_included = |application: &&ApplicationStatus| {
+        // Either of two applications may declare their tie.
+        let is_tied =
+            ties.contains(&application.name) || application.ties().iter().any(|tied| *tied == name);
+        application.name == name || (is_tied && application.state != ApplicationState::Stopped)
+    };
+    all.iter().filter(is_included).collect()
+}
+
+/// Waits until the application, and each that is tied to it, has worked on `node` for some seconds.
 async fn await_steady(client: &Client, name: &str, node: &str) -> Result<(), Failure> {
     let _progress = Progress::start(format!("watching {name} on {node}"));
     // Each entry watches the statuses of one application, and reports once it has stayed healthy or has failed.
@@ -64,44 +79,30 @@ async fn await_steady(client: &Client, name: &str, node: &str) -> Result<(), Fai
     let began = Instant::now();
     loop {
         let status = client.send(&GetStatus {}).await?;
-        let ties = status
-            .applications
-            .iter()
-            .find(|application| application.name == name)
-            .map_or_default(ApplicationStatus::ties);
-        // Either of two applications may declare their tie. One that an operator has stopped is not expected to run.
-        let is_watched = |application: &&ApplicationStatus| {
-            let is_tied = ties.contains(&application.name)
-                || application.ties().iter().any(|tied| *tied == name);
-            application.name == name || (is_tied && application.state != ApplicationState::Stopped)
-        };
         let mut is_done = true;
-        for application in status.applications.iter().filter(is_watched) {
+        for application in with_tied(&status.applications, name) {
             let check = checks.entry(application.name.clone()).or_default();
             let is_tested = application.name == name;
             let is_on_node = application.node.as_deref() == Some(node);
-            // A tied application may still be on its way, and is judged only from its arrival on. `None` means that the
-            // outcome is still open.
-            let mut outcome =
-                if is_on_node || check.was_ready() { check.judge(application) } else { None };
+            // A tied application may still be on its way, and is judged only from its arrival on.
+            let has_arrived = is_on_node || check.has_seen_running();
+            let verdict = if has_arrived { check.judge(application) } else { Steadiness::Pending };
             // The tested application has arrived already, so it has failed if it is elsewhere now.
             let is_hopeless = application.state == ApplicationState::Failed
                 || began.elapsed() > MOVE_TIMEOUT
                 || (is_tested && !is_on_node);
-            if outcome.is_none() && is_hopeless {
-                let why = views::describe_problem(application)
-                    .unwrap_or_else(|| format!("it is {}", application.state.as_str()));
-                outcome = Some(Err(why));
-            }
-            match outcome {
-                Some(Ok(())) => {}
-                Some(Err(why)) if is_tested => return Err(Failure::new(Exit::Unavailable, why)),
-                Some(Err(why)) => {
-                    let why = format!("{}: {why}", application.name);
-                    return Err(Failure::new(Exit::Unavailable, why));
+            let why = match verdict {
+                Steadiness::Steady => continue,
+                Steadiness::Failed(why) => why,
+                Steadiness::Pending if is_hopeless => views::describe_problem(application)
+                    .unwrap_or_else(|| format!("it is {}", application.state.as_str())),
+                Steadiness::Pending => {
+                    is_done = false;
+                    continue;
                 }
-                None => is_done = false,
-            }
+            };
+            let why = if is_tested { why } else { format!("{}: {why}", application.name) };
+            return Err(Failure::new(Exit::Unavailable, why));
         }
         if is_done {
             return Ok(());

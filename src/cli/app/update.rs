@@ -61,7 +61,7 @@ fn carry_out(
     let deployed = update.run()?;
     attempt.succeed();
     report(cluster, &deployed)?;
-    print(&update.asides())
+    print(&update.describe_originals())
 }
 
 /// Prints what an update or a rollback has done, and waits until the new release has worked for some seconds.

@@ -187,7 +187,7 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     let mut targets = Vec::new();
     let mut failures = Vec::new();
     for url in &urls {
-        let (findings, summary) = match args.open_at(url) {
+        let (findings, summary) = match args.open_url(url) {
             Ok(source) => {
                 let target = &source.target;
                 let catalog = &source.catalog;

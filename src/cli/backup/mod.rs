@@ -11,8 +11,10 @@ mod failure;
 mod listing;
 mod live_mount;
 pub mod new_cluster;
+mod node_proxy;
 mod now;
 pub mod restore;
+mod safeguards;
 pub mod source;
 mod time;
 

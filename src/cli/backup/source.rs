@@ -5,31 +5,23 @@
 //! tries those of the node's configuration, the healthy ones first. The result is a [`Source`], which is an open target
 //! together with its catalog, the index of what can be restored.
 //!
-//! No node has to run for that. If one does, it is asked which targets are failing, and [`NodeProxy`] can read through
-//! it. The type [`Target`] is not a target of the backup, but the options that say which node to ask.
+//! No node has to run for that. If one does, its configuration is used in place of the file, it is asked which targets
+//! are failing, and a user who cannot read a target's files reads through it ([`NodeProxy`]).
 
-use std::io;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
 
-use hyper::StatusCode;
-
-use super::now::{BACKUP_TIMEOUT, back_up_within_timeout};
+use super::node_proxy::NodeProxy;
 use crate::output::eprint_line;
 use crate::progress::RESTORE_PROGRESS;
 use crate::target::Target;
-use crate::{Exit, Failure, block_on};
-use litefs_py_api::requests::{GetStatus, ListBackupDirectory, ReadBackupFile};
-use litefs_py_api::{Address, Client, ClientError};
-use litefs_py_backup::{Moment, Proxy};
+use crate::{Exit, Failure};
+use litefs_py_api::requests::GetStatus;
+use litefs_py_backup::Moment;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::engine::{BackupRequest, BackupStatus};
+use litefs_py_base::engine::BackupStatus;
 use litefs_py_config::BackupTarget;
-use litefs_py_files::Permissions;
-use litefs_py_guard::is_mounted;
-use litefs_py_restore::{Source, is_needed_for};
+use litefs_py_restore::Source;
 
 /// The options that give the credentials and the key for reading a target.
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -84,29 +76,30 @@ impl SourceArgs {
         Self { url: None, secrets: Secrets::default(), node }
     }
 
-    /// Returns the targets to try, with the failing ones last.
-    fn candidates(&self) -> Result<Vec<Candidate>, Failure> {
-        let urls = self.urls()?;
-        let statuses = self.statuses_of(&urls);
-        let now_ms = signed_unix_ms();
-        let candidate = |url: String| {
-            let status = statuses.iter().find(|status| status.url == url);
-            let behind_ms = status.map(|status| status.behind_ms).filter(|ms| *ms > 0);
-            let behind_since_ms = behind_ms.map(|ms| now_ms.saturating_sub_unsigned(ms));
-            Candidate {
-                url,
-                is_failing: status.is_some_and(|status| status.failure.is_some()),
-                behind_since_ms,
-            }
-        };
-        let mut all: Vec<_> = urls.into_iter().map(candidate).collect();
-        // A target that the leader fails to write may still be readable, but it may lack the newest states.
-        all.sort_by_key(|candidate| candidate.is_failing);
-        Ok(all)
+    /// Whether `--from` is absent, or `is_wanted` holds for its URL.
+    pub(super) fn allows(&self, is_wanted: impl FnOnce(&str) -> bool) -> bool {
+        self.url.as_deref().is_none_or(is_wanted)
     }
 
-    fn open_candidate(&self, candidate: &Candidate) -> Result<Source, Failure> {
-        Ok(Source { behind_since_ms: candidate.behind_since_ms, ..self.open_at(&candidate.url)? })
+    /// Opens the target at `url`, with the secrets of the options, or else with those of the node's configuration.
+    pub fn open_url(&self, url: &str) -> Result<Source, Failure> {
+        let backup_config = self.node.settings().map_or_default(|config| config.backup);
+        let configured = backup_config.targets.into_iter().find(|target| target.url == url);
+        // The secrets of the options belong to the target of `--from`. A restore from there also opens one of the
+        // node's own targets, to back up what it replaces.
+        let secrets = if self.allows(|from_url| from_url == url) {
+            &self.secrets
+        } else {
+            &Secrets { credentials: None, key_file: None }
+        };
+        // The node can read on this user's behalf only from its own targets.
+        let proxy = if configured.is_some() { NodeProxy::if_needed(&self.node, url) } else { None };
+        let target_settings = secrets.added_to(configured.unwrap_or_else(|| BackupTarget::at(url)));
+        let target = match proxy {
+            Some(proxy) => litefs_py_backup::Target::through(&target_settings, Arc::new(proxy))?,
+            None => litefs_py_backup::Target::open(&target_settings)?,
+        };
+        Ok(Source { exclude: backup_config.exclude, ..Source::new(target, &RESTORE_PROGRESS)? })
     }
 
     /// Opens the first target that can be read.
@@ -150,55 +143,44 @@ impl SourceArgs {
     /// point in one target, the user has probably copied it from a listing of that target, and means that very restore
     /// point. So that target is returned. Otherwise the result is `first`, the target that the caller has opened already.
     pub fn open_for_time(&self, first: Source, at_ms: i64) -> Source {
-        // `kept` lists the long-term restore points, and a `Moment` is an ordinary one.
-        let has_time = |source: &Source| {
-            source.catalog.summary.kept.iter().any(|state| state.until_ms == at_ms)
+        let has_restore_point = |source: &Source| {
+            let long_term_points = &source.catalog.summary.kept;
+            // The ordinary restore points are called *moments*.
+            long_term_points.iter().any(|point| point.until_ms == at_ms)
                 || Moment::exists_at(&source.target, at_ms).unwrap_or(false)
         };
         let candidates = self.candidates().unwrap_or_default();
-        if candidates.len() < 2 || has_time(&first) {
+        if candidates.len() < 2 || has_restore_point(&first) {
             return first;
         }
         let working = candidates.iter().filter(|candidate| !candidate.is_failing);
         let mut opened = working.filter_map(|candidate| self.open_candidate(candidate).ok());
-        opened.find(has_time).unwrap_or(first)
+        opened.find(has_restore_point).unwrap_or(first)
     }
 
-    /// Waits until one target has all that is committed, and returns its URL.
-    pub fn back_up_to_any(&self) -> Result<String, Failure> {
-        let request = BackupRequest { any_target: true, ..BackupRequest::default() };
-        let targets = back_up_within_timeout(&self.node, &request)?;
-        Ok(targets.into_iter().next().map_or_default(|target| target.url))
+    fn open_candidate(&self, candidate: &Candidate) -> Result<Source, Failure> {
+        Ok(Source { behind_since_ms: candidate.behind_since_ms, ..self.open_url(&candidate.url)? })
     }
 
-    /// Waits until one target has all that is committed below the path `root`. Returns the [`Moment`] that restores it,
-    /// which is a restore point with the positions of all databases at one entry of the Raft log.
-    pub fn back_up_moment(&self, root: &Path) -> Result<Moment, Failure> {
-        let deadline = Instant::now() + BACKUP_TIMEOUT;
-        while Instant::now() < deadline {
-            let source = self.open_at(&self.back_up_to_any()?)?;
-            let Some(newest) = Moment::newest(&source.target, &source.catalog)? else { continue };
-            // A restore point is partial if some database could not be read at exactly its position. If such a database
-            // stores anything below `root`, the backup is repeated.
-            if !newest.missing.iter().any(|name| is_needed_for(root, name)) {
-                return Ok(newest);
+    /// Returns the targets to try, with the failing ones last.
+    fn candidates(&self) -> Result<Vec<Candidate>, Failure> {
+        let urls = self.urls()?;
+        let statuses = self.statuses_of(&urls);
+        let now_ms = signed_unix_ms();
+        let candidate = |url: String| {
+            let status = statuses.iter().find(|status| status.url == url);
+            let behind_ms = status.map(|status| status.behind_ms).filter(|ms| *ms > 0);
+            let behind_since_ms = behind_ms.map(|ms| now_ms.saturating_sub_unsigned(ms));
+            Candidate {
+                url,
+                is_failing: status.is_some_and(|status| status.failure.is_some()),
+                behind_since_ms,
             }
-        }
-        Err(Failure::new(
-            Exit::TryAgain,
-            "its databases could not be read as of one point in time; stop their writers",
-        ))
-    }
-
-    /// Asks the node for the status of each of its targets. The result is empty if none of `urls` is a target of the node,
-    /// or if no node answers.
-    fn statuses_of(&self, urls: &[String]) -> Vec<BackupStatus> {
-        let configured = self.node.settings().map_or_default(|config| config.backup.targets);
-        if !configured.iter().any(|target| urls.contains(&target.url)) {
-            return Vec::new();
-        }
-        let status = self.node.send_blocking(&GetStatus {});
-        status.map_or_default(|status| status.backups)
+        };
+        let mut all: Vec<_> = urls.into_iter().map(candidate).collect();
+        // A target that the leader fails to write may still be readable, but it may lack the newest states.
+        all.sort_by_key(|candidate| candidate.is_failing);
+        Ok(all)
     }
 
     /// Returns the URL of `--from`, or else those of all the node's targets. There is at least one.
@@ -214,91 +196,14 @@ impl SourceArgs {
         Ok(targets.into_iter().map(|target| target.url).collect())
     }
 
-    /// Opens the target at `url`, with the credentials and the key of the node's configuration. `--credentials` and
-    /// `--key-file` override those, unless `--from` names another target.
-    pub fn open_at(&self, url: &str) -> Result<Source, Failure> {
-        let settings = self.node.settings().map_or_default(|config| config.backup);
-        let configured = settings.targets.into_iter().find(|target| target.url == url);
-        let uses_options = self.url.as_ref().is_none_or(|from_url| from_url == url);
-        let secrets = if uses_options {
-            &self.secrets
-        } else {
-            &Secrets { credentials: None, key_file: None }
-        };
-        // The node can read on this user's behalf only from its own targets.
-        let proxy = if configured.is_some() { NodeProxy::if_needed(&self.node, url) } else { None };
-        let target_settings = secrets.added_to(configured.unwrap_or_else(|| BackupTarget::at(url)));
-        let target = match proxy {
-            Some(proxy) => litefs_py_backup::Target::through(&target_settings, Arc::new(proxy))?,
-            None => litefs_py_backup::Target::open(&target_settings)?,
-        };
-        Ok(Source { exclude: settings.exclude, ..Source::new(target, &RESTORE_PROGRESS)? })
-    }
-
-    /// Returns the permissions of the mount's top directory and of each directory above it, so that a restored copy can
-    /// be made as private as the original. Returns `None` unless this is the node's own backup, and the node runs on
-    /// this machine.
-    pub fn mount_ancestor_permissions(&self) -> Option<Vec<Permissions>> {
-        let config = self.node.running_config().ok()?;
-        let is_configured =
-            |url: &String| config.backup.targets.iter().any(|target| target.url == *url);
-        let is_own_backup = self.url.as_ref().is_none_or(is_configured);
-        // The node has no configuration file here if it is reached with `--api`, and so may be on another machine.
-        let is_local = block_on(self.node.file()).ok()?.is_some();
-        if !is_own_backup || !is_local || !is_mounted(&config.mount.path) {
-            return None;
+    /// Asks the node for the status of each of its targets. The result is empty if none of `urls` is a target of the node,
+    /// or if no node answers.
+    fn statuses_of(&self, urls: &[String]) -> Vec<BackupStatus> {
+        let configured = self.node.settings().map_or_default(|config| config.backup.targets);
+        if !configured.iter().any(|target| urls.contains(&target.url)) {
+            return Vec::new();
         }
-        let permissions = |directory: &Path| {
-            let metadata = directory.metadata().ok()?;
-            Some(Permissions { mode: metadata.mode(), uid: metadata.uid(), gid: metadata.gid() })
-        };
-        config.mount.path.canonicalize().ok()?.ancestors().map(permissions).collect()
-    }
-}
-
-/// Reads a backup in a local directory through the node's Unix socket, for a user who cannot read its files.
-pub struct NodeProxy {
-    client: Client,
-    url: String,
-}
-
-impl NodeProxy {
-    /// Returns a proxy for `url`, which is one of the node's targets. Returns `None` for a bucket, for root and the
-    /// node's own user, and if the node does not answer.
-    pub fn if_needed(node: &Target, url: &str) -> Option<Self> {
-        let user = rustix::process::geteuid();
-        if user.is_root() || !url.starts_with("file://") {
-            return None;
-        }
-        let client = block_on(node.client()).ok()?;
-        let Address::Socket(socket) = &client.address else { return None };
-        // The socket belongs to the user as whom the node runs.
-        let is_other_user = socket.metadata().ok()?.uid() != user.as_raw();
-        let is_needed = is_other_user && block_on(async { Ok(client.reachable().await?) }).is_ok();
-        is_needed.then(|| Self { client, url: url.to_owned() })
-    }
-}
-
-fn as_io(failure: Failure) -> io::Error {
-    io::Error::other(failure.message)
-}
-
-impl Proxy for NodeProxy {
-    fn list(&self, directory: &str) -> io::Result<Vec<String>> {
-        let request = ListBackupDirectory { target: self.url.clone(), name: directory.to_owned() };
-        block_on(async { Ok(self.client.send(&request).await?) }).map_err(as_io)
-    }
-
-    fn read(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Option<Vec<u8>>> {
-        let request =
-            ReadBackupFile { target: self.url.clone(), name: name.to_owned(), offset, bytes };
-        let read = async {
-            match self.client.receive(&request).await {
-                // A missing file is 410. It cannot be 404, because that is the answer of an older node without this request.
-                Err(ClientError::Refused { code: StatusCode::GONE, .. }) => Ok(None),
-                piece => Ok(Some(piece?.body.into())),
-            }
-        };
-        block_on(read).map_err(as_io)
+        let status = self.node.send_blocking(&GetStatus {});
+        status.map_or_default(|status| status.backups)
     }
 }

@@ -1,0 +1,149 @@
+//! Drafts the new definition for `app update`, from the present one, the command line and this machine.
+//!
+//! A *definition* is the stored description from which all machines run an application. Its *workload* is what runs: a
+//! Compose project, systemd units or a command.
+//!
+//! [`apply_arguments`] changes the options. [`inspect`] then finds the application's directories, ports and images, as
+//! `app add` did, and returns them as an [`Adoption`]. What it cannot find out again, it takes from the present definition.
+
+use std::path::PathBuf;
+
+use super::UpdateRequest;
+use crate::add::{check_ports, settings_here};
+use crate::cluster::{Cluster, block_on};
+use crate::definition::{Adoption, AdoptionOptions, Definition, ProjectCopy, Pull, provide_images};
+use crate::error::Error;
+use crate::settings;
+use litefs_py_guard::compose::Invocation;
+use litefs_py_guard::{Workload, check_address, list};
+
+/// Returns the present definition's options and command with the changes of the command line, as a new definition.
+pub fn apply_arguments(
+    cluster: &Cluster<'_>,
+    args: &UpdateRequest,
+    present: &Definition,
+) -> Result<Definition, Error> {
+    // `given` are the options as the user has typed them, without anything that was derived.
+    let mut kept = present.given.clone();
+    let mut command = present.command.clone();
+    // A new workload replaces the present one entirely.
+    if args.common.has_workload() {
+        kept.compose.clear();
+        kept.unit.clear();
+        command.clone_from(&args.common.command);
+    }
+    // `make_absolute` has to know whether this is a Compose project, because a value may then name a volume and not a
+    // path. So the new options get the kept Compose files first.
+    let mut new_options = args.common.given.clone();
+    new_options.compose.extend(kept.compose.clone());
+    new_options.make_absolute(&cluster.config.mount.path);
+    let options = kept.changed(&args.unset, &new_options)?;
+    Ok(Definition::new(&cluster.config.node.name, options, command))
+}
+
+/// Inspects the application on this machine for the new `definition`. For a Compose project, it first pulls and builds
+/// the images.
+pub fn inspect(
+    cluster: &Cluster<'_>,
+    args: &UpdateRequest,
+    present: &Definition,
+    definition: &Definition,
+) -> Result<Adoption, Error> {
+    let mut settings = settings_here(cluster, definition)?;
+    let present_settings = settings::from_definition(cluster, present)?;
+    check_ports(cluster, &settings, &present_settings.listen)?;
+    if settings.data() != present_settings.data() {
+        let why = format!(
+            "the data of {} is in {}, and --data cannot change that",
+            cluster.app_name,
+            present_settings.data().display()
+        );
+        return Err(Error::Usage(why));
+    }
+    // Carry over what the inspection cannot find out again.
+    match (&mut settings.workload, &present_settings.workload) {
+        (Workload::Units { units, .. }, Workload::Units { units: known_units, .. }) => {
+            // A machine on which the service does not run cannot discover its units and directories. So the known units
+            // stay, and so do the directories that were discovered earlier, unless `--local` excludes them by now.
+            if !args.common.has_workload() {
+                *units = known_units.clone();
+            }
+            let derived = present_settings
+                .choices
+                .replicate
+                .iter()
+                .filter(|path| !present.given.replicate.contains(path));
+            let kept: Vec<_> =
+                derived.filter(|path| !settings.choices.is_local(path)).cloned().collect();
+            settings.choices.replicate.extend(kept);
+        }
+        (Workload::Compose { invocation, .. }, _) => {
+            if let Some(project) = &present.project {
+                inherit_compose_options(cluster, args, project, invocation)?;
+            }
+            if !args.as_started {
+                let _progress = cluster.observer.step("pulling and building the images".to_owned());
+                let which = if args.pull { Pull::Newest } else { Pull::Missing };
+                block_on(provide_images(invocation, which))?;
+            }
+        }
+        _ => {}
+    }
+    let adoption_options = AdoptionOptions {
+        copies_images: args.common.copies_images,
+        is_as_started: args.as_started,
+        is_forced: args.force,
+    };
+    block_on(async {
+        // A new floating address must not be in use by another machine.
+        if settings.options.address != present_settings.options.address {
+            check_address(&settings).await?;
+        }
+        Box::pin(Adoption::plan(settings, Some(present), adoption_options)).await
+    })
+}
+
+/// Completes `invocation`, the arguments for `docker compose`, with those of the present project, unless the command
+/// line has new ones. Fails if the user's files on this machine conflict with an earlier update.
+fn inherit_compose_options(
+    cluster: &Cluster<'_>,
+    args: &UpdateRequest,
+    present_project: &ProjectCopy,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    let inherited = present_project.invocation.clone().unwrap_or_default();
+    let names_compose_files = args.common.has_workload();
+    if !names_compose_files {
+        // The update reads the user's project directory on this machine. If the application was added on another
+        // machine, `create_editable_project` creates that directory from the installed definition.
+        let installation = cluster.installation();
+        if installation.approval().is_some() {
+            installation.create_editable_project()?;
+        }
+        let conflicts = installation.conflicts();
+        if !conflicts.is_empty() {
+            return Err(Error::Conflict(format!(
+                "{} in {} was changed here, and on another machine as in {}; merge that, and give --compose",
+                list(conflicts.iter().map(|file| file.display())),
+                present_project.directory().display(),
+                installation.project_directory().display()
+            )));
+        }
+        if !inherited.files.is_empty() {
+            invocation.files = inherited.files;
+        }
+    }
+    if invocation.env_files.is_empty() && !args.unset.iter().any(|name| name.ends_with("env-file"))
+    {
+        // Keep the env files. Those within the present project directory are looked for in the new one.
+        let directory = invocation.expanded()?.directory().to_owned();
+        let moved = |file: &PathBuf| {
+            directory.join(file.strip_prefix(present_project.directory()).unwrap_or(file))
+        };
+        invocation.env_files = inherited.env_files.iter().map(moved).collect();
+    }
+    invocation.profiles = inherited.profiles;
+    invocation.left_out = inherited.left_out;
+    invocation.name = inherited.name;
+    Ok(())
+}

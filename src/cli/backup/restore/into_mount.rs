@@ -1,0 +1,177 @@
+//! Restores into the cluster, by writing through this machine's mount. That is replicated like any other change.
+//!
+//! What the restore replaces is backed up first, so that it can be undone. The applications whose directories it changes
+//! (the [`Affected`] ones) are stopped meanwhile, and then start on the restored data. If the restore stops halfway or
+//! leaves wrong content, they get their earlier data back.
+//!
+//! This process holds a lease on each of those applications. If it dies, the leases run out, and the cluster starts the
+//! applications again.
+
+use std::path::Path;
+
+use super::{Args, Error, Mode};
+use crate::app::local_node;
+use crate::backup::{LiveMount, node_error};
+use crate::{Exit, Failure, mount_path};
+use litefs_py_api::requests::GetStatus;
+use litefs_py_applications::restoring::{Affected, affected_by};
+use litefs_py_base::DatabaseName;
+use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
+use litefs_py_restore::{
+    Contents, InPlace, Item, Mount, Options, Outcome, RestoreError, Source, Workspace,
+};
+
+/// Writes `contents` to their path on the mount. Returns the outcome, and notes for the user about the applications.
+pub(super) fn restore(
+    source: &Source,
+    workspace: &Workspace,
+    contents: &Contents,
+    mount: &Mount,
+    args: &Args,
+) -> Result<(Outcome, Vec<String>), Error> {
+    // This downloads what differs from the mount, while the applications still run.
+    let prepared = InPlace::prepare(source, &contents, workspace, mount)?;
+
+    let node = &args.source.node;
+    let status = node.send_blocking(&GetStatus {})?;
+    let app_contexts = affected_by(&status, &contents.root)
+        .map(|application| local_node::open(node, &application.name))
+        .collect::<Result<Vec<_>, _>>()?;
+    let affected = Affected::begin(&app_contexts, &status).map_err(Failure::from)?;
+    let notes = affected.notes(contents.joint.time_ms);
+    back_up_and_stop(&affected, contents, mount, args)?;
+
+    let write = || write_and_compare(&mut prepared, &affected, contents, args);
+    let restored: Result<_, Error> = match affected.while_writing(write) {
+        Ok(result_of_write) => result_of_write,
+        Err(lease_error) => Err(Error::Command(lease_error.into())),
+    };
+
+    // Start the applications again.
+    match &restored {
+        Ok(_) => affected.start_all().map_err(Failure::from)?,
+        // The data may be a mixture of two states, so the earlier data are brought back first.
+        Err(error @ (Error::Restore(RestoreError::Incomplete { .. }) | Error::Differs(_))) => {
+            affected.take_back(&error.to_string());
+        }
+        // Nothing was changed.
+        Err(error) => affected.cancel(&error.to_string()),
+    }
+    Ok((restored?, notes))
+}
+
+/// Backs up the applications' present data, and stops them. Without applications this does nothing, and
+/// [`InPlace::run`] makes the backup.
+fn back_up_and_stop(
+    affected: &Affected<'_>,
+    contents: &Contents,
+    mount: &Mount,
+    args: &Args,
+) -> Result<(), Error> {
+    let root = &contents.root;
+    let undo_backup = affected.back_up().map_err(Failure::from);
+    let replaces_data = !matches!(args.mode(), Mode::NewPath(_)) && mount.metadata(root).is_some();
+    if let Err(failure) = &undo_backup
+        && replaces_data
+        && !args.force
+    {
+        return Err(RestoreError::NoUndo {
+            path: mount.absolute_path(root),
+            source: node_error(failure.clone()),
+        }
+        .into());
+    }
+    let has_backup = undo_backup.is_ok();
+    if let Err(failure) =
+        affected.stop_and_save(contents.joint.time_ms, has_backup).map_err(Failure::from)
+    {
+        affected.cancel(&failure.message);
+        return Err(failure.into());
+    }
+    Ok(())
+}
+
+/// Writes the contents, and compares the applications' directories with the backup.
+fn write_and_compare(
+    prepared: &mut InPlace<'_>,
+    affected: &Affected<'_>,
+    contents: &Contents,
+    args: &Args,
+) -> Result<Outcome, Error> {
+    let root = &contents.root;
+    let mode = args.mode();
+    // The mount is read again, because the applications may have changed it until they stopped.
+    let mut live = LiveMount::open(&args.source)?;
+    if mode == Mode::InPlace && matches!(contents.items.get(root), Some(Item::Database(..))) {
+        // An SQLite file that the mount still treats as an ordinary file is first converted into a database, so that
+        // one transaction can replace it.
+        live = live.with_database(root)?;
+    }
+    let removes_later_files = mode != Mode::All;
+    let requires_unused_path = matches!(mode, Mode::NewPath(_));
+    let options =
+        Options { force: args.force, removes: removes_later_files, is_new: requires_unused_path };
+    // `live` makes the backup of what is replaced.
+    let outcome = prepared.run(&live.mount, &live, options)?;
+    affected
+        .compare(prepared, removes_later_files)
+        .map_err(|error| Error::Differs(error.into()))?;
+    Ok(outcome)
+}
+
+/// Checks that the mount can take the contents. With `--as`, it then moves them to the new path.
+pub(super) fn check_and_relocate(
+    contents: &mut Contents,
+    mount: &Mount,
+    args: &Args,
+) -> Result<(), Failure> {
+    if contents.root == Path::new(DatabaseName::TREE) {
+        let why = "is not an application's database; restore a directory by its path, or use --all";
+        return Err(Failure::new(Exit::Usage, format!("{} {why}", DatabaseName::TREE)));
+    }
+    // With LiteFS as the replication engine, the mount holds only databases.
+    if !mount.config.has_files()
+        && contents
+            .items
+            .values()
+            .any(|item| !matches!(item, Item::Database(..) | Item::Damaged(_)))
+    {
+        let why = "LiteFS holds no directories and files; restore to a plain directory";
+        return Err(Failure::new(Exit::Config, why));
+    }
+    match args.mode() {
+        Mode::NewPath(typed_path) => relocate(contents, typed_path, mount, args),
+        _ => Ok(()),
+    }
+}
+
+/// Checks the path that the user has given to `--as`, and changes the paths in `contents` to it.
+fn relocate(
+    contents: &mut Contents,
+    typed_path: &Path,
+    mount: &Mount,
+    args: &Args,
+) -> Result<(), Failure> {
+    let new_root = mount_path::within(typed_path, &args.source.node)?;
+    let is_padded = |name: &str| name.trim() != name;
+    if new_root.iter().filter_map(|name| name.to_str()).any(is_padded) {
+        let why = "has a name that begins or ends with a space";
+        return Err(Failure::new(Exit::Usage, format!("{:?} {why}", typed_path.to_string_lossy())));
+    }
+    if new_root.starts_with(DEFINITIONS_DIRECTORY) {
+        let why = "holds the definitions of the applications; choose another name";
+        return Err(Failure::new(Exit::Usage, format!("{DEFINITIONS_DIRECTORY} {why}")));
+    }
+    let absolute_path = mount.path.join(&new_root);
+    // The path must be unused. An empty file counts as unused: it may be a database that a program has only opened.
+    if absolute_path
+        .symlink_metadata()
+        .is_ok_and(|existing| !existing.is_file() || existing.len() > 0)
+    {
+        return Err(RestoreError::Taken(absolute_path).into());
+    }
+    // The copy must not be readable by users whom the directories above the original have kept out.
+    contents.keep_private_at(&new_root);
+    contents.move_to(new_root);
+    Ok(())
+}
