@@ -4,7 +4,7 @@
 //! stored description from which the machines run it. [`ClonePlan::new`] derives that definition, [`ClonePlan::copy`]
 //! copies the data, and [`ClonePlan::launch`] adds the clone to the cluster.
 //!
-//! A [`Cluster`] is a view of the cluster for one application's name. So there are two of them here: `original` for the
+//! An [`AppContext`] belongs to one application's name. So there are two of them here: `original` for the
 //! application that is copied, and `clone` for the new one.
 
 use std::net::{Ipv4Addr, TcpListener};
@@ -118,8 +118,8 @@ fn definition_at(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Definitio
 pub struct ClonePlan<'a> {
     original: &'a Cluster<'a>,
     clone: &'a Cluster<'a>,
-    /// An *approval* is the Raft log's record of the definition that an application may run. One without a definition is
-    /// left if an application with the clone's name was removed earlier.
+    /// An *approval* is the Raft log's record of the definition that an application may run. This is `Some` only if
+    /// an application with the clone's name was removed earlier. The addition has to name its revision.
     last_approval: Option<Approval>,
     source: Source,
     /// The original's directory on the mount.

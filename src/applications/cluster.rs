@@ -1,6 +1,6 @@
 //! The context of an `app` command: one application, the API of this machine's node, and a way to report progress.
 //!
-//! The command-line program implements [`Node`] and [`ProgressObserver`], and builds a [`Cluster`] from them. Its
+//! The command-line program implements [`Node`] and [`ProgressObserver`], and builds an [`AppContext`] from them. Its
 //! methods are the requests and the waits that all commands share.
 //!
 //! An application comes to run like this. A command stores a *definition*, which describes how to run it, on the
@@ -108,7 +108,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_mins(15);
 /// stop.
 pub const STOP_TIMEOUT: Duration = Duration::from_mins(11);
 
-/// The cluster as a command about one application sees it, through the node on this machine.
+/// One application, and the node on this machine through which a command reaches the cluster.
 // RENAME Cluster -> AppContext
 pub struct Cluster<'a> {
     pub node: Arc<dyn Node>,
@@ -168,6 +168,7 @@ impl Cluster<'_> {
     }
 
     /// The directory on the mount that has the application's definitions.
+    // RENAME store -> definition_store
     pub fn store(&self) -> Store {
         Store::new(&self.config.mount.path, self.app_name)
     }
@@ -246,7 +247,7 @@ impl Cluster<'_> {
 
     /// Waits for any other operation, and returns the approval with its definition. Fails if this machine cannot run
     /// applications.
-    pub fn current_definition(&self) -> Result<(Approval, Definition), Error> {
+    pub fn await_current_definition(&self) -> Result<(Approval, Definition), Error> {
         self.check_service()?;
         self.await_other_operation()?;
         let (approval, id) = self.approved_definition_id()?;
@@ -276,7 +277,7 @@ impl Cluster<'_> {
     }
 
     /// During an update, waits until each other machine that runs the application has fetched the images of the new
-    /// definition, or has tried to.
+    /// definition, or has tried to. A timeout is no error.
     pub fn await_images(&self) -> Result<(), Error> {
         let lacks_images = |application: &ApplicationStatus| {
             let Some(operation) = &application.operation else { return false };
@@ -310,6 +311,7 @@ impl Cluster<'_> {
     }
 
     /// Stops the application, and returns once this node has applied all that it has written.
+    // RENAME stop -> stop_application
     pub fn stop(&self) -> Result<(), Error> {
         let _progress = self.observer.step(format!("waiting for {} to stop", self.app_name));
         let began = Instant::now();
@@ -388,24 +390,29 @@ impl Cluster<'_> {
         if addition.node == self.config.node.name {
             return Ok(false);
         }
-        // Usually, the wait ends with the addition. "Plain" means a command without replicated directories.
-        if addition.outcome != ReleaseOutcome::Failed || definition.is_plain() {
-            return Ok(addition.outcome == ReleaseOutcome::UnderWay);
+        match addition.outcome {
+            ReleaseOutcome::UnderWay => Ok(true),
+            // It has failed its first health check, but stays added. A "plain" application, which is a command without
+            // replicated directories, has no copy here that installing it could stop.
+            ReleaseOutcome::Failed if !definition.is_plain() => self.may_yet_run_on(&addition.node),
+            _ => Ok(false),
         }
-        // The application has failed its first health check, but stays added. Wait until it runs, or until the first
-        // machine is gone.
+    }
+
+    /// Whether the application does not run yet, and the machine on which it was added is still up.
+    fn may_yet_run_on(&self, first_machine: &str) -> Result<bool, Error> {
         let status = self.status()?;
         let is_running = status.applications.iter().any(|application| {
             application.name == self.app_name && application.state == ApplicationState::Running
         });
         let is_first_machine_up =
-            status.members.iter().any(|member| member.name == addition.node && member.reachable);
+            status.members.iter().any(|member| member.name == first_machine && member.reachable);
         Ok(is_first_machine_up && !is_running)
     }
 
     /// Waits until this machine's guard has registered with the cluster, so that the application can be started here. It
-    /// returns at once if the cluster does not know the application.
-    pub fn wait_for_guard(&self) -> Result<(), Error> {
+    /// returns at once if the cluster does not know the application. A timeout is no error.
+    pub fn await_guard(&self) -> Result<(), Error> {
         let has_guard_here =
             |application: &ApplicationStatus| application.guards.contains(&self.config.node.name);
         self.wait("the guard", INSTALL_TIMEOUT, |_, application| {

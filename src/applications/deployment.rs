@@ -17,7 +17,7 @@
 use crate::cluster::Cluster;
 use crate::definition::Definition;
 use crate::error::Error;
-use crate::local_copy::{LocalCopy, UndoCopy, has_room_to_undo};
+use crate::local_copy::{PlainCopy, VerifiedCopy, has_room_to_undo};
 use crate::operation::{Operation, StartOutcome};
 use crate::start::{advice_on_failed_release, await_start};
 use crate::{backup, revert, settings};
@@ -47,7 +47,7 @@ pub enum Deployed {
 enum Saving {
     Skipped,
     Backup,
-    Copy(Box<LocalCopy>),
+    Copy(Box<VerifiedCopy>),
 }
 
 /// An update or a rollback that is under way.
@@ -149,7 +149,7 @@ impl<'a> Deployment<'a> {
             cluster.node.back_up_moment(directory.as_ref())?;
             self.saving = Saving::Backup;
         } else if self.settings.data().exists() {
-            let copy = LocalCopy::begin(cluster, directory, self.operation.release)?;
+            let copy = VerifiedCopy::begin(cluster, directory, self.operation.release)?;
             self.saving = Saving::Copy(Box::new(copy));
         }
         Ok(())
@@ -192,7 +192,7 @@ impl<'a> Deployment<'a> {
         // Only a copy that this deployment has made is removed. A rollback may be about to use that of an earlier
         // release.
         let has_own_copy = matches!(self.saving, Saving::Copy(_));
-        let remove_copies = || UndoCopy::remove(&cluster.installation().undo_directory());
+        let remove_copies = || PlainCopy::remove(&cluster.installation().undo_directory());
         // `Action::Try` puts the new release into effect, and starts it.
         let switched = self.stop_and_change(change).and_then(|()| self.operation.act(Action::Try));
         cluster.observer.progress("");
@@ -217,7 +217,7 @@ impl<'a> Deployment<'a> {
             StartOutcome::Passed => Ok(Deployed::Passed { release }),
             // The application was stopped before, and stays so. The wait makes sure that it can be started on this
             // machine.
-            StartOutcome::Untested => cluster.wait_for_guard().map(|()| Deployed::Stopped),
+            StartOutcome::Untested => cluster.await_guard().map(|()| Deployed::Stopped),
             StartOutcome::Failed { why } => Err(Error::ReleaseFailed(format!(
                 "{name} is not running: {why}\n{}",
                 advice_on_failed_release(cluster, release)

@@ -11,7 +11,7 @@
 //!   in a `local_copy`, and records that state in the log. An application that runs on every machine usually gets a
 //!   rolling update instead, without a stop.
 //! - [`start`] watches the new release. If that fails, `revert` restores the saved state, and verifies the result.
-//! - A [`Cluster`] is the context of all these: one application, and the node on this machine.
+//! - An [`AppContext`] has what all these need: one application, and the node on this machine.
 //!
 //! All functions block. They reach the node through the trait [`Node`], report progress to a [`ProgressObserver`], and
 //! print nothing.

@@ -3,9 +3,9 @@
 //! If the update fails, the data have to come back, because the earlier software must not start on data that the newer
 //! one has changed. There are two layers:
 //!
-//! - An [`UndoCopy`] only copies the files from the replicated mount, and back. It copies in passes, each of which
+//! - A [`PlainCopy`] only copies the files from the replicated mount, and back. It copies in passes, each of which
 //!   takes what has changed since the last, so that little is left when the application has stopped.
-//! - A [`LocalCopy`] wraps it, and adds verification. It writes a *manifest* beside the copy, with a checksum of each
+//! - A [`VerifiedCopy`] wraps it, and adds verification. It writes a *manifest* beside the copy, with a checksum of each
 //!   database and each file. Checksums of the manifest go into the Raft log, as a [`SavedState`]. [`restore`] checks
 //!   the manifest against those, and then both the copy and the restored directory against the manifest.
 
@@ -32,7 +32,7 @@ use litefs_py_store::{SqliteFile, beside};
 const RESERVE_BYTES: u64 = 1 << 30;
 
 /// The files of a local copy. They stay when this is dropped, because another process may have to restore them.
-pub struct UndoCopy(Mirror);
+pub struct PlainCopy(Mirror);
 
 /// Whether the disk of `destination`, which need not exist yet, has room for a copy of `data`.
 pub fn has_room_to_undo(data: &Path, destination: &Path) -> bool {
@@ -44,7 +44,7 @@ pub fn has_room_to_undo(data: &Path, destination: &Path) -> bool {
 }
 
 /// A free name beside an application's directory, for the data of a release that has failed.
-pub fn failed_name(data: &Path) -> PathBuf {
+pub fn unused_failed_path(data: &Path) -> PathBuf {
     let mut names =
         (1..u32::MAX).map(|number| data.with_added_extension(format!("failed-{number}")));
     names.find(|name| name.symlink_metadata().is_err()).unwrap_or_default()
@@ -53,13 +53,13 @@ pub fn failed_name(data: &Path) -> PathBuf {
 /// Renames the directory of a release that has failed, and returns the new path. It is kept because clients may have
 /// written to it.
 pub(crate) fn keep_failed(data: &Path) -> Result<PathBuf, GuardError> {
-    let kept = failed_name(data);
+    let kept = unused_failed_path(data);
     fs::rename(data, &kept).map_err(failed("rename", data))?;
     Ok(kept)
 }
 
-impl UndoCopy {
-    /// Removes any earlier copy, and copies most of `data` while the application still runs.
+impl PlainCopy {
+    /// Empties the parent of `copy`, which holds only such copies. Then copies most of `data` while the application still runs.
     pub fn begin(data: &Path, copy: &Path, progress: Progress<'_>) -> Result<Self, GuardError> {
         let cannot_create = failed("create", copy);
         if let Some(parent) = copy.parent() {
@@ -108,9 +108,17 @@ struct Manifest {
     files: BTreeMap<String, String>,
 }
 
-/// A cache of the hashes of files, by their inode and the seconds and nanoseconds of their ctime.
+/// Identifies one version of a file's content.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FileVersion {
+    inode: u64,
+    ctime_seconds: i64,
+    ctime_nanoseconds: i64,
+}
+
+/// A cache of the hashes of files.
 #[derive(Default)]
-struct Hashes(BTreeMap<(u64, i64, i64), String>);
+struct Hashes(BTreeMap<FileVersion, String>);
 
 impl Hashes {
     /// Returns the hash of a regular file, and a short description of any other entry.
@@ -123,7 +131,11 @@ impl Hashes {
         } else if !metadata.is_file() {
             return Ok(if metadata.is_dir() { "directory" } else { "special" }.to_owned());
         }
-        let key = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
+        let key = FileVersion {
+            inode: metadata.ino(),
+            ctime_seconds: metadata.ctime(),
+            ctime_nanoseconds: metadata.ctime_nsec(),
+        };
         if let Some(hash) = self.0.get(&key) {
             return Ok(hash.clone());
         }
@@ -169,7 +181,7 @@ impl Manifest {
         Ok(manifest)
     }
 
-    /// The checksums of the databases and of the files, for a [`SavedState`].
+    /// The checksums of the databases and of the files, in the form that a [`SavedState`] has.
     fn checksums(&self) -> (String, Option<String>) {
         let checksum = |entries: &BTreeMap<String, String>| {
             checksum_of(entries.iter().map(|entry| format!("{entry:?}")))
@@ -194,20 +206,20 @@ fn manifest_path(copy: &Path) -> PathBuf {
 }
 
 /// A local copy that is being made, and that gets a manifest when it is complete.
-pub struct LocalCopy {
-    mirror: UndoCopy,
+pub struct VerifiedCopy {
+    files: PlainCopy,
     path: PathBuf,
     hashes: Hashes,
 }
 
-impl LocalCopy {
+impl VerifiedCopy {
     /// Copies most of the data while the application still runs.
     pub fn begin(cluster: &Cluster<'_>, directory: &str, release: u64) -> Result<Self, Error> {
         let path = cluster.installation().undo_copy(release);
         let data = cluster.config.mount.path.join(directory);
-        let begun = UndoCopy::begin(&data, &path, &cluster.copy_progress());
-        cluster.observer.progress("");
-        let mut copy = Self { mirror: begun?, path, hashes: Hashes::default() };
+        let begun = PlainCopy::begin(&data, &path, &cluster.copy_progress());
+        cluster.observer.progress(""); // Clears the progress line, also before an error is reported.
+        let mut copy = Self { files: begun?, path, hashes: Hashes::default() };
         // This fills the cache, so that only changed files have to be hashed while the application is stopped.
         Manifest::read(&copy.path, [].into_iter(), &mut copy.hashes)?;
         Ok(copy)
@@ -223,7 +235,7 @@ impl LocalCopy {
         for _ in 0..LAST_PASSES_MAX {
             // The barrier waits until this node has all commits, and returns the index of the last log entry.
             let entry = cluster.barrier()?;
-            self.mirror.complete(&cluster.copy_progress())?;
+            self.files.complete(&cluster.copy_progress())?;
             // The node knows the checksum of each database on the mount. The copy has to have the same.
             let mut on_mount = BTreeMap::new();
             for (path, position) in positions_in(directory, cluster.node.mount()?.databases) {
@@ -238,6 +250,7 @@ impl LocalCopy {
             durable::write(&path, &serde_json::to_vec(&manifest).unwrap_or_default())
                 .map_err(failed("write", &path))?;
             let (databases_checksum, files_checksum) = manifest.checksums();
+            // The cluster sets `until_entry` when the stop ends, and the caller sets `is_code_replaced`.
             let state = SavedState {
                 entry,
                 until_entry: None,
@@ -262,10 +275,10 @@ pub fn restore(
     data: &Path,
     saved: Option<&SavedState>,
 ) -> Result<Option<PathBuf>, Error> {
-    let Some(saved) = saved else { return Ok(UndoCopy::restore(copy, data)?) };
+    let Some(saved) = saved else { return Ok(PlainCopy::restore(copy, data)?) };
     let manifest = read_manifest(copy, saved)?;
     manifest.compare(copy)?;
-    let kept = UndoCopy::restore(copy, data)?;
+    let kept = PlainCopy::restore(copy, data)?;
     manifest.compare(data)?;
     Ok(kept)
 }

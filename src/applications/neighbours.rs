@@ -40,8 +40,9 @@ fn starts_after(all: &BTreeMap<String, Definition>, name: &str, first: &str) -> 
     let mut seen = BTreeSet::new();
     let mut waiting = vec![name];
     while let Some(next) = waiting.pop() {
-        let earlier = all.get(next).into_iter().flat_map(|it| &it.options.with).map(String::as_str);
-        waiting.extend(earlier.filter(|it| seen.insert(*it)));
+        let predecessors =
+            all.get(next).into_iter().flat_map(|it| &it.options.with).map(String::as_str);
+        waiting.extend(predecessors.filter(|it| seen.insert(*it)));
     }
     seen.contains(first)
 }
@@ -49,27 +50,48 @@ fn starts_after(all: &BTreeMap<String, Definition>, name: &str, first: &str) -> 
 /// Fails if the new `definition` collides with another application, or has an impossible `--with`. Otherwise records in
 /// it the ties to the projects that share a network with it, and returns all ties.
 ///
-/// `adoption` is the result of inspecting the application on this machine. `last` is the definition that an update
-/// replaces.
+/// `adoption` has the ports, paths and networks that were found by inspecting the application on this machine.
+/// `replaced` is the definition that an update replaces.
 pub fn check_and_tie(
     cluster: &Cluster<'_>,
     adoption: &Adoption,
     definition: &mut Definition,
-    last: Option<&Definition>,
+    replaced: Option<&Definition>,
 ) -> Result<Ties, Error> {
-    let name = cluster.app_name;
-    let refuse = |why: String| Err(Error::Usage(format!("cannot run {name}: {why}")));
     let others = others(cluster)?;
     let resources = adoption.host_resources(definition);
-    // What the application had before an update is not checked again, or an old collision would block every update.
-    let earlier = last.map_or_else(HostResources::default, Definition::host_resources);
+    let mut ties = check_resources(cluster, definition, &resources, replaced, &others)?;
+    check_no_dependents(cluster, definition, &others)?;
+    // Only the ties from networks are stored with the results of the inspection. Those from `--with` are options.
+    if let Some(observed) = &mut definition.observed {
+        observed.ties = ties.keys().cloned().collect();
+    }
+    check_with_options(cluster, definition, replaced, &others)?;
+    ties.extend(
+        definition.options.with.iter().map(|other| (other.clone(), "it starts first".to_owned())),
+    );
+    Ok(ties)
+}
 
-    // Check for collisions, and tie the applications that share a network.
+fn refuse<T>(cluster: &Cluster<'_>, why: &str) -> Result<T, Error> {
+    Err(Error::Usage(format!("cannot run {}: {why}", cluster.app_name)))
+}
+
+/// Fails if another application has one of the `resources`. Returns the ties to those that share a network with it.
+fn check_resources(
+    cluster: &Cluster<'_>,
+    definition: &Definition,
+    resources: &HostResources,
+    replaced: Option<&Definition>,
+    others: &BTreeMap<String, Definition>,
+) -> Result<Ties, Error> {
+    // What the application had before an update is not checked again, or an old collision would block every update.
+    let already_held = replaced.map_or_else(HostResources::default, Definition::host_resources);
     let mut ties = Ties::new();
-    for (other, other_definition) in &others {
+    for (other, other_definition) in others {
         let other_resources = other_definition.host_resources();
-        if let Some(claim) = resources.collision(&other_resources, &earlier) {
-            return refuse(format!("{other} has {claim}"));
+        if let Some(claim) = resources.collision(&other_resources, &already_held) {
+            return refuse(cluster, &format!("{other} has {claim}"));
         }
         if let Some(network) = resources.shared_network(&other_resources)
             && !definition.options.apart
@@ -82,54 +104,78 @@ pub fn check_and_tie(
                 // Both run on every machine, so they are together anyway.
                 (true, true) => {}
                 _ => {
-                    return refuse(format!(
-                        "it shares the network {network} with {other}, but only one of them runs on every machine; let them reach each other through --listen, and give --apart"
-                    ));
+                    return refuse(
+                        cluster,
+                        &format!(
+                            "it shares the network {network} with {other}, but only one of them runs on every machine; let them reach each other through --listen, and give --apart"
+                        ),
+                    );
                 }
             }
         }
     }
+    Ok(ties)
+}
 
-    // An application on every machine cannot be what another one is tied to.
+/// Fails if the application is to run on every machine, although another one has `--with` it.
+fn check_no_dependents(
+    cluster: &Cluster<'_>,
+    definition: &Definition,
+    others: &BTreeMap<String, Definition>,
+) -> Result<(), Error> {
+    let name = cluster.app_name;
     let is_tied_to_this = |(_, other): &(&String, &Definition)| {
         other.options.with.iter().any(|partner| partner == name)
     };
     if let Some((other, _)) = others.iter().find(is_tied_to_this)
         && definition.options.every_machine
     {
-        return refuse(format!("{other} has --with {name}; remove that first"));
+        return refuse(cluster, &format!("{other} has --with {name}; remove that first"));
     }
-    // Only the ties from networks are stored here. Those from `--with` are in the options already.
-    if let Some(observed) = &mut definition.observed {
-        observed.ties = ties.keys().cloned().collect();
-    }
+    Ok(())
+}
 
-    // Check each `--with`. One that the last definition had may name an application that has been removed since.
+/// Fails if a `--with` names an application that is unknown, runs on every machine, or starts after this one.
+fn check_with_options(
+    cluster: &Cluster<'_>,
+    definition: &Definition,
+    replaced: Option<&Definition>,
+    others: &BTreeMap<String, Definition>,
+) -> Result<(), Error> {
     let known = cluster.status()?.applications;
     for other in &definition.options.with {
-        let was_there_before = last.is_some_and(|last| last.options.with.contains(other));
-        if !was_there_before && known.iter().all(|it| it.name != *other) {
-            return refuse(format!("there is no application {other:?} for --with; add that first"));
-        } else if known.iter().any(|it| it.name == *other && it.instances.is_some()) {
-            return refuse(format!("{other} runs on every machine, so it needs no --with"));
-        } else if starts_after(&others, other, name) {
-            return refuse(format!("{other} starts after it, so it cannot start after {other}"));
+        let status = known.iter().find(|it| it.name == *other);
+        let runs_on_every_machine = status.is_some_and(|it| it.instances.is_some());
+        // An option that the application has already may name one that has been removed since.
+        let is_new_option = replaced.is_none_or(|it| !it.options.with.contains(other));
+        if is_new_option && status.is_none() {
+            return refuse(
+                cluster,
+                &format!("there is no application {other:?} for --with; add that first"),
+            );
+        } else if runs_on_every_machine {
+            return refuse(
+                cluster,
+                &format!("{other} runs on every machine, so it needs no --with"),
+            );
+        } else if starts_after(others, other, cluster.app_name) {
+            return refuse(
+                cluster,
+                &format!("{other} starts after it, so it cannot start after {other}"),
+            );
         }
-        ties.insert(other.clone(), "it starts first".to_owned());
     }
-    Ok(ties)
+    Ok(())
 }
 
 /// Fails if a complete definition, such as that of a clone, collides with another application.
 pub fn check_collisions(cluster: &Cluster<'_>, definition: &Definition) -> Result<(), Error> {
     let resources = definition.host_resources();
-    let earlier = HostResources::default();
+    let already_held = HostResources::default();
     for (other, other_definition) in others(cluster)? {
-        if let Some(claim) = resources.collision(&other_definition.host_resources(), &earlier) {
-            return Err(Error::Usage(format!(
-                "cannot run {}: {other} has {claim}",
-                cluster.app_name
-            )));
+        if let Some(claim) = resources.collision(&other_definition.host_resources(), &already_held)
+        {
+            return refuse(cluster, &format!("{other} has {claim}"));
         }
     }
     Ok(())

@@ -21,12 +21,12 @@ pub fn section(title: &str, lines: impl IntoIterator<Item = String>) -> String {
     if lines.is_empty() { lines } else { format!("{title}:\n{lines}") }
 }
 
-fn amount(TreeSize { files, bytes }: TreeSize) -> String {
+fn describe_size(TreeSize { files, bytes }: TreeSize) -> String {
     format!("{} in {files} {}", size(bytes), if files == 1 { "file" } else { "files" })
 }
 
 /// Lists the units or the Compose files that are run, and the ports that are expected.
-fn workload(adoption: &Adoption) -> Vec<String> {
+fn describe_workload(adoption: &Adoption) -> Vec<String> {
     let mut lines = Vec::new();
     if let Workload::Units { units, .. } = &adoption.settings().workload {
         lines.extend(units.all().map(|unit| unit.0.clone()));
@@ -50,7 +50,9 @@ fn workload(adoption: &Adoption) -> Vec<String> {
 pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> String {
     let data = adoption.settings().data();
     let places = adoption.places.iter().map(|(place, content)| match content {
-        InitialContent::Copy(extent) => format!("{} ({} to copy)", place.label, amount(*extent)),
+        InitialContent::Copy(extent) => {
+            format!("{} ({} to copy)", place.label, describe_size(*extent))
+        }
         InitialContent::OnTheMount => format!("{} (already there)", place.label),
         InitialContent::Empty => format!("{} (new, so it begins empty)", place.label),
     });
@@ -73,7 +75,7 @@ pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties
         _ => need.to_string(),
     });
     [
-        section("What runs", workload(adoption)),
+        section("What runs", describe_workload(adoption)),
         section(&format!("Replicated, in {}", data.display()), places),
         section("Frozen, so a change arrives only with app update", frozen),
         section("Not replicated, so each machine has its own", adoption.local_names()),
@@ -85,12 +87,12 @@ pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties
         section("Each machine needs", needs),
         section("Moves together with", ties.iter().map(|(name, why)| format!("{name} ({why})"))),
         section("Notes", notes(cluster, adoption)),
-        write_behind(adoption.settings()).to_owned(),
+        describe_write_behind(adoption.settings()).to_owned(),
         // A plain application is a command without directories of its own, so there is nothing to copy.
         if adoption.is_plain() {
             String::new()
         } else {
-            format!("To copy in all: {}\n", amount(adoption.size_to_copy()))
+            format!("To copy in all: {}\n", describe_size(adoption.size_to_copy()))
         },
     ]
     .concat()
@@ -150,7 +152,7 @@ pub fn describe_mode(Settings { name, every_machine, once, .. }: &Settings) -> S
 }
 
 /// Says what the failure of a machine can lose. With write-behind, a change returns before a quorum has it.
-fn write_behind(settings: &Settings) -> &'static str {
+fn describe_write_behind(settings: &Settings) -> &'static str {
     match settings.write_behind {
         None if settings.every_machine => "Losing a machine loses no COMMIT and no closed file.\n",
         None => {

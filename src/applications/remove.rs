@@ -48,43 +48,12 @@ impl<'a> Removal<'a> {
             return Ok(Self { cluster, text: None, approval: None, handback: None });
         }
         let (approval, id) = cluster.approved_definition_id()?;
-        let mut steps = format!("{name} will be stopped, and removed from all machines.\n");
-        let mut handback = None;
-        if let Some(directory) = copy_to {
-            // The copy is made from this machine's installation of the application, so that has to be up to date.
-            if cluster
-                .installation()
-                .approval()
-                .is_none_or(|it| it.definition != approval.definition)
-            {
-                let why = format!(
-                    "--copy-to needs a machine that can run {name}; enable {SERVICE} here, or use another"
-                );
-                return Err(Error::Unavailable(why));
-            }
-            let (definition, settings) = settings::installed(cluster, &approval, config_file)?;
-            let planned = block_on(Handback::plan(settings, normalize(directory)))?;
-            let copy_step = format!("Its data will be copied to {}.\n", directory.display());
-            steps += &copy_step;
-            // A service also gets its data back at the paths where it had them before it was added.
-            steps.extend(planned.replaced().map(|(_, original)| {
-                format!("{0} will get the present data, and this machine's old files stay in {0}{ASIDE_SUFFIX}.\n", original.display())
-            }));
-            handback = Some((planned, definition));
-        }
-        // When the application was added, data on the mount may have taken the place of its own directories and files
-        // (its *places*). Unless the copy fills those paths, the originals return.
-        let has_taken_paths = cluster
-            .store()
-            .read(&id)
-            .is_ok_and(|it| it.mode().policy().replaces_original && !it.places.is_empty());
-        if has_taken_paths
-            && handback.as_ref().is_none_or(|(planned, _)| planned.replaced().next().is_none())
-        {
-            steps +=
-                "Its usual paths get back the files that each machine had before it was added.\n";
-        }
-        let text = Some(steps + "Its directory on the mount stays.\n");
+        let handback = match copy_to {
+            Some(directory) => Some(plan_handback(cluster, &approval, directory, config_file)?),
+            None => None,
+        };
+        let copy = copy_to.zip(handback.as_ref().map(|(planned, _)| planned));
+        let text = Some(describe(cluster, &id, copy));
         Ok(Self { cluster, text, approval: Some(approval), handback })
     }
 
@@ -117,15 +86,62 @@ impl<'a> Removal<'a> {
     }
 }
 
+/// Plans the copy of the application to `directory`, and returns that with the definition to copy.
+fn plan_handback(
+    cluster: &Cluster<'_>,
+    approval: &Approval,
+    directory: &Path,
+    config_file: &Path,
+) -> Result<(Handback, Definition), Error> {
+    // The copy is made from this machine's installation of the application, so that has to be up to date.
+    if cluster.installation().approval().is_none_or(|it| it.definition != approval.definition) {
+        return Err(Error::Unavailable(format!(
+            "--copy-to needs a machine that can run {}; enable {SERVICE} here, or use another",
+            cluster.app_name
+        )));
+    }
+    let (definition, settings) = settings::installed(cluster, approval, config_file)?;
+    Ok((block_on(Handback::plan(settings, normalize(directory)))?, definition))
+}
+
+/// The plan as text for the user. `copy` has the directory of `--copy-to`, and the plan for that copy.
+fn describe(
+    cluster: &Cluster<'_>,
+    definition_id: &str,
+    copy: Option<(&Path, &Handback)>,
+) -> String {
+    let mut steps =
+        format!("{} will be stopped, and removed from all machines.\n", cluster.app_name);
+    let mut copy_fills_usual_paths = false;
+    if let Some((directory, handback)) = copy {
+        let copy_step = format!("Its data will be copied to {}.\n", directory.display());
+        steps += &copy_step;
+        // A service also gets its data back at the paths where it had them before it was added.
+        steps.extend(handback.replaced().map(|(_, original)| {
+            format!("{0} will get the present data, and this machine's old files stay in {0}{ASIDE_SUFFIX}.\n", original.display())
+        }));
+        copy_fills_usual_paths = handback.replaced().next().is_some();
+    }
+    // When the application was added, data on the mount may have taken the place of its own directories and files.
+    let has_taken_paths = cluster
+        .store()
+        .read(definition_id)
+        .is_ok_and(|it| it.mode().policy().replaces_original && !it.places.is_empty());
+    if has_taken_paths && !copy_fills_usual_paths {
+        steps += "Its usual paths get back the files that each machine had before it was added.\n";
+    }
+    steps + "Its directory on the mount stays.\n"
+}
+
 /// How long the machines may take to stop their guards.
 const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Waits until the machines have stopped their guards, and then removes the application's status and definitions. This
-/// ends a removal, and an addition that is taken back. Returns the application's directory, if the cluster knew one.
+/// also ends the undoing of a failed `app add`. Returns the application's directory, if the cluster knew one.
 pub fn await_removal(cluster: &Cluster<'_>) -> Result<Option<PathBuf>, Error> {
     let name = cluster.app_name;
-    let is_gone_here =
-        || cluster.installation().definition().is_err() || !cluster.is_service_active();
+    let is_installed_here = || cluster.installation().definition().is_ok();
+    let is_gone_here = || !is_installed_here() || !cluster.is_service_active();
     // A timeout is no error here. The removal goes on without a machine that does not answer, unless that is this one.
     cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, application| {
         application.is_none_or(|it| it.guards.is_empty()) && is_gone_here()

@@ -57,11 +57,10 @@ struct Participant<'a> {
 }
 
 impl<'a> Affected<'a> {
-    /// Begins an operation for each application. Nothing is stopped yet. A [`Cluster`] is the connection to the node
-    /// for one application, so `clusters` has one for each.
-    pub fn begin(clusters: &'a [Cluster<'a>], status: &Status) -> Result<Self, Error> {
+    /// Begins an operation for each application. Nothing is stopped yet.
+    pub fn begin(app_contexts: &'a [Cluster<'a>], status: &Status) -> Result<Self, Error> {
         let mut participants = Vec::new();
-        for cluster in clusters {
+        for cluster in app_contexts {
             let name = cluster.app_name;
             let Some(application) = status.applications.iter().find(|it| it.name == name) else {
                 continue;

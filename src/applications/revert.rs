@@ -13,13 +13,13 @@ use crate::backup::{BackedUpDirectory, REPLACING, checksum_of, excluded, has_poi
 use crate::cluster::Cluster;
 use crate::definition::copy_all;
 use crate::error::Error;
-use crate::local_copy::{self, failed_name};
+use crate::local_copy::{self, unused_failed_path};
 use litefs_py_base::engine::{BackupRequest, Naming, PointName};
 use litefs_py_base::releases::{
     Before, OperationStatus, ReleaseHistory, ReleaseOutcome, SavedState,
 };
 
-/// The name of a restore point has room for this much of an application's name.
+/// In the name of a restore point, an application's name is cut to this length. That leaves room for the other parts.
 const NAME_BYTES_MAX: usize = 36;
 
 /// The name of the restore point that keeps what a failed release has written on top of the `saved` state.
@@ -38,7 +38,7 @@ pub(crate) fn point_before(application: &str, release: u64) -> Result<PointName,
     PointName::try_from(name).map_err(|error| Error::Usage(error.to_string()))
 }
 
-/// Keeps the present data in a restore point, or else in a copy on the mount. Returns which, as text for the user.
+/// Keeps the failed release's data in a restore point, or else in a copy on the mount. Returns where, as text for the user.
 fn keep_failed(
     cluster: &Cluster<'_>,
     data: &Path,
@@ -55,26 +55,27 @@ fn keep_failed(
             return Ok(format!("the restore point {}", point.as_str()));
         }
     }
-    let kept = failed_name(data);
+    let kept = unused_failed_path(data);
     copy_all("the data of the failed release", data, &kept, &cluster.copy_progress())?;
     Ok(kept.display().to_string())
 }
 
-/// Removes the restore points of the releases that are in the history `before`, and no longer in `after`.
+/// Removes the restore points of the releases that have left the history.
 pub(crate) fn forget_expired(
     cluster: &Cluster<'_>,
-    before: &ReleaseHistory,
-    after: &ReleaseHistory,
+    old_history: &ReleaseHistory,
+    new_history: &ReleaseHistory,
 ) {
-    let expired = before.releases.iter().filter(|it| after.numbered(it.number).is_none());
+    let expired =
+        old_history.releases.iter().filter(|it| new_history.numbered(it.number).is_none());
     let points = expired.filter_map(|release| {
-        let saved = before.saved.get(&release.number)?;
-        // `until_entry` marks the end of the application's stop. Without it, this release was a rolling update, which
-        // has a point with the data from before. Any other release has a point only if it has failed and was taken
-        // back.
-        if saved.until_entry.is_none() {
+        let saved = old_history.saved.get(&release.number)?;
+        // `until_entry` marks the end of the application's stop, and a rolling update has no stop.
+        let was_rolling = saved.until_entry.is_none();
+        if was_rolling {
             return point_before(cluster.app_name, release.number).ok();
         }
+        // Any other release has a point only if it has failed.
         let is_taken_back = release.outcome == ReleaseOutcome::TakenBack;
         if is_taken_back { failed_point(cluster.app_name, saved) } else { None }
     });
@@ -102,8 +103,8 @@ pub(crate) fn restore_saved_state(
 ) -> Result<(), Error> {
     let data = cluster.config.mount.path.join(directory);
     let mut left_out = Vec::new();
-    // `before` says where the operation has saved the data. `kept` says where those of the failed release are kept.
-    let kept = match operation.before {
+    let saved_in = &operation.before;
+    let failed_data_location = match *saved_in {
         Some(Before::Backup { at_ms }) => {
             let backed_up = match saved {
                 Some(saved) => BackedUpDirectory::find_saved(cluster, directory, saved)?,
@@ -143,9 +144,9 @@ pub(crate) fn restore_saved_state(
             list_paths(left_out.iter())
         ));
     }
-    if let Some(kept) = kept {
+    if let Some(location) = failed_data_location {
         observer.print_line(&format!(
-            "what release {} has written is kept in {kept}",
+            "what release {} has written is kept in {location}",
             operation.release
         ));
     }

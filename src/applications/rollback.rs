@@ -4,7 +4,7 @@
 //! A *release* is an entry in the application's history, and names the stored *definition* (options, files and images)
 //! that it ran. The update that replaces a release, its *successor*, first saves the data, in the backup or in a local
 //! copy. So going back to release 4 takes the definition of release 4, and the data that release 5 has saved.
-//! [`Rollback::plan`] finds both, and [`Rollback::run`] deploys them as a new release.
+//! [`RollbackPlan::plan`] finds both, and [`RollbackPlan::run`] deploys them as a new release.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ use litefs_py_base::releases::{
 use litefs_py_base::text::printable;
 use litefs_py_guard::Settings;
 pub use litefs_py_logic::cluster::applications::Destination;
-use litefs_py_logic::cluster::applications::Rollback as Chosen;
+use litefs_py_logic::cluster::applications::Rollback as ChosenRelease;
 
 /// What the user has given to `app rollback`.
 #[derive(Debug, Clone, Copy)]
@@ -60,7 +60,7 @@ enum DataSource {
 fn find_data(
     cluster: &Cluster<'_>,
     history: &ReleaseHistory,
-    chosen: Chosen<'_>,
+    chosen: ChosenRelease<'_>,
     directory: &str,
 ) -> Result<DataSource, Error> {
     let choices = "--at chooses the data of another time, and --keep-data keeps the present data";
@@ -110,7 +110,7 @@ fn follows_failed_update(history: &ReleaseHistory, has_failed_here: impl Fn(u64)
 }
 
 /// The plan of a rollback. Making it changes nothing.
-pub struct Rollback<'a> {
+pub struct RollbackPlan<'a> {
     cluster: &'a Cluster<'a>,
     /// The cluster's record of the definition that runs now, which is `present`.
     approval: Approval,
@@ -123,11 +123,11 @@ pub struct Rollback<'a> {
     data: Option<DataSource>,
 }
 
-impl<'a> Rollback<'a> {
+impl<'a> RollbackPlan<'a> {
     /// Finds the release and its data, and fails if going back to them would be unsafe.
     pub fn plan(cluster: &'a Cluster<'a>, request: RollbackRequest) -> Result<Self, Error> {
         let name = cluster.app_name;
-        let (approval, present) = cluster.current_definition()?;
+        let (approval, present) = cluster.await_current_definition()?;
         let history = cluster.history()?;
         let listing = format!("litefs-py app history {name} lists its releases");
         let missing = |why: &dyn std::fmt::Display| {

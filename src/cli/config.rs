@@ -79,7 +79,7 @@ enum Command {
     Assignments { file: PathBuf },
 }
 
-/// The configuration file to read, given as a positional argument or by the usual options.
+/// The configuration file to read, given as a positional argument, or by `--config` or `--dir`.
 #[derive(Debug, clap::Args)]
 struct FileArgs {
     #[arg(conflicts_with = "dir", help = format!("The file, as with --config [default: {CONFIG_PATH}]"))]
@@ -115,7 +115,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     match &args.command {
         Command::Check { file, text_only, json: as_json } => {
             let file = file.path()?;
-            let summary = check(&file, *text_only)?;
+            let summary = check_file(&file, *text_only)?;
             print(&if *as_json {
                 json(&serde_json::json!({"file": file.to_string_lossy(), "verdict": summary}))?
             } else {
@@ -143,7 +143,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 
 /// Checks a configuration file, and unless `text_only` also the certificates and secrets that it names. Prints warnings,
 /// and returns the summary to show for a valid file.
-fn check(file: &Path, text_only: bool) -> Result<&'static str, Failure> {
+fn check_file(file: &Path, text_only: bool) -> Result<&'static str, Failure> {
     let config = load_config(file)?;
     let shown = file.display();
     if text_only {
@@ -206,7 +206,7 @@ pub async fn set_or_diff(args: &Args) -> Result<String, Failure> {
             set(target, key, value, !local && is_shared(key)).await
         }
         Command::Diff { target, json: true } => json(&differences(target).await?),
-        Command::Diff { target, json: false } => diff(target).await,
+        Command::Diff { target, json: false } => differences_table(target).await,
         // `run` handles the other subcommands itself.
         _ => Ok(String::new()),
     }
@@ -214,8 +214,8 @@ pub async fn set_or_diff(args: &Args) -> Result<String, Failure> {
 
 /// Converts the text that the user has typed for the setting `key` into its JSON value.
 ///
-/// The text is read as JSON, or as a YAML list or map. Anything else is a string. A setting that takes a list gets that
-/// string as its only element.
+/// The text is read as JSON, or as a YAML list or map. Anything else is a string. For the settings that take a list,
+/// that string stands for a list with one entry.
 fn parse_setting(key: &str, text: &str) -> Result<Value, Failure> {
     let value = serde_json::from_str(text).unwrap_or_else(|_| match key {
         _ if text.trim_start().starts_with(['[', '{']) => {
@@ -226,7 +226,7 @@ fn parse_setting(key: &str, text: &str) -> Result<Value, Failure> {
         _ => text.into(),
     });
     match value {
-        Value::String(url) if key == "notify" => receiver_at(url),
+        Value::String(url) if key == "notify" => notify_list_from_url(url),
         value => Ok(value),
     }
 }
@@ -257,12 +257,12 @@ async fn set(target: &Target, key: &str, text: &str, everywhere: bool) -> Result
     if sets_heartbeat {
         warn_of_silent_heartbeat(&client.send(&GetStatus {}).await?);
     }
-    diff(target).await
+    differences_table(target).await
 }
 
 /// Builds the value of `notify`, the list of receivers of alerts, from a single URL. Fails unless the URL shows which
 /// service's message format it takes.
-fn receiver_at(url: String) -> Result<Value, Failure> {
+fn notify_list_from_url(url: String) -> Result<Value, Failure> {
     // The notification service ntfy shows its addresses without a scheme, as in `ntfy.sh/topic`, and users copy that.
     let url = SecretUrl(if url.starts_with("ntfy.") { format!("https://{url}") } else { url });
     let usage = |why: &dyn Display| Failure::new(Exit::Usage, format!("notify: {why}"));
@@ -351,7 +351,7 @@ async fn differences(target: &Target) -> Result<Vec<Difference>, Failure> {
 }
 
 /// Formats the differences between the running configuration and the file as a table.
-async fn diff(target: &Target) -> Result<String, Failure> {
+async fn differences_table(target: &Target) -> Result<String, Failure> {
     let differing = differences(target).await?;
     if differing.is_empty() {
         return Ok("the running settings match the file\n".to_owned());

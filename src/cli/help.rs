@@ -158,7 +158,7 @@ To try it on this machine, run `litefs-py dev --dir demo`, and add `--dir demo`
 to the other commands. `litefs-py COMMAND --help` shows options and examples.";
 
 /// Adds the groups and the examples to the program's help.
-pub fn complete(program: Command) -> Command {
+pub fn with_groups_and_examples(program: Command) -> Command {
     let header = *program.get_styles().get_header();
     let literal = *program.get_styles().get_literal();
     let mut groups = String::new();

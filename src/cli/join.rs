@@ -6,10 +6,10 @@
 //! then write the certificates and the configuration file through [`NodeSetup`]. They do not start the node.
 //!
 //! The unattended set-ups (`apply-seed` and `serve`) call the same two functions. The *engine* in the options is the part
+//! that replicates, the built-in one or LiteFS, and has to be the same on all nodes.
 //!
 //! A configuration file can have *overrides*, a second file beside it whose settings take precedence. The set-up never
 //! writes that file, but checks the new configuration together with it.
-//! that replicates, the built-in one or LiteFS, and has to be the same on all nodes.
 
 use std::io::{BufRead, IsTerminal, Read};
 use std::path::{Path, PathBuf};
@@ -304,7 +304,7 @@ pub fn join_cluster(
 /// Parses a join token, or reads it from standard input if `text` is `-`.
 pub fn read_token(text: &str) -> Result<JoinToken, Failure> {
     let read = if text == "-" {
-        typed_token(std::io::stdin().lock(), std::io::stdin().is_terminal())
+        read_token_input(std::io::stdin().lock(), std::io::stdin().is_terminal())
             .map_err(|error| Failure::new(Exit::Io, format!("cannot read the token: {error}")))?
     } else {
         text.to_owned()
@@ -315,7 +315,7 @@ pub fn read_token(text: &str) -> Result<JoinToken, Failure> {
 
 /// Reads the token from standard input: one line of a terminal, or a whole file, in which a mail program may have
 /// broken the line.
-fn typed_token(mut input: impl BufRead, is_terminal: bool) -> std::io::Result<String> {
+fn read_token_input(mut input: impl BufRead, is_terminal: bool) -> std::io::Result<String> {
     if is_terminal {
         let mut line = String::new();
         return input.read_line(&mut line).map(|_| line);
@@ -585,9 +585,9 @@ mod tests {
             .flat_map(u16::to_le_bytes)
             .collect();
         for file in [text.as_bytes(), broken.as_bytes(), &utf16] {
-            assert_eq!(typed_token(file, FILE).unwrap().parse::<JoinToken>().unwrap(), token);
+            assert_eq!(read_token_input(file, FILE).unwrap().parse::<JoinToken>().unwrap(), token);
         }
         let typed = format!("{text}\nnot read");
-        assert_eq!(typed_token(typed.as_bytes(), TERMINAL).unwrap(), format!("{text}\n"));
+        assert_eq!(read_token_input(typed.as_bytes(), TERMINAL).unwrap(), format!("{text}\n"));
     }
 }

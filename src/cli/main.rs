@@ -118,7 +118,7 @@ enum Command {
     App(Box<app::Args>),
     /// Kill the containers or units that an application's guard has left on this machine.
     #[command(hide = true)]
-    Cleanup(run::CleanupArgs),
+    Cleanup(run::helpers::CleanupArgs),
     /// Show the members, the applications and whether all is safe.
     Status(status::Args),
     /// Watch the cluster and its busiest databases on a full screen.
@@ -180,19 +180,19 @@ enum Command {
     MountHelper,
     /// Runs an application for `run`, and kills it when the grant runs out.
     #[command(hide = true)]
-    RunWatchdog(run::WatchdogArgs),
+    RunWatchdog(run::helpers::WatchdogArgs),
     /// Runs one command of `app exec` inside an application.
     #[command(hide = true)]
-    RunExec(run::ExecArgs),
+    RunExec(run::helpers::ExecArgs),
     /// Tells systemd whether a service of `run --unit` may start.
     #[command(hide = true)]
-    RunPermit(run::PermitArgs),
+    RunPermit(run::helpers::PermitArgs),
 }
 
 impl Cli {
     /// Returns the definition of the command line, with the groups and examples of its help.
     fn described() -> clap::Command {
-        help::complete(Self::command())
+        help::with_groups_and_examples(Self::command())
     }
 
     /// Runs the subcommand.
@@ -219,10 +219,10 @@ impl Cli {
             Command::Native(args) => native::run(&args),
             Command::Dev(args) => dev::run(&args),
             Command::Run(args) => run::run(&args),
-            Command::RunWatchdog(args) => run::run_watchdog(&args),
-            Command::RunExec(args) => run::run_exec(&args),
-            Command::RunPermit(args) => run::check_permit(&args),
-            Command::Cleanup(args) => run::clean_up(&args),
+            Command::RunWatchdog(args) => run::helpers::run_watchdog(&args),
+            Command::RunExec(args) => run::helpers::run_exec(&args),
+            Command::RunPermit(args) => run::helpers::run_permit(&args),
+            Command::Cleanup(args) => run::helpers::clean_up(&args),
             Command::App(args) => app::run(&args),
             Command::Status(args) => status::run(&args),
             Command::Top(args) => top::run(&args),

@@ -20,6 +20,11 @@ const HOME: &str = "\x1b[H";
 const END_OF_LINE: &str = "\x1b[K";
 const REST: &str = "\x1b[J";
 
+/// The lines above a table's rows: an empty one, and the title.
+const TABLE_HEAD_HEIGHT: usize = 2;
+/// The table of the databases needs its head, one row, and the count of further rows.
+const DATABASES_MIN_HEIGHT: usize = TABLE_HEAD_HEIGHT + 2;
+
 /// The state of the cluster at one time, as the node reports it.
 pub struct ClusterView {
     pub status: Status,
@@ -49,43 +54,57 @@ pub fn drawing(lines: &[String]) -> String {
 /// Lays out as much as fits into the terminal's width and height. `databases` is the table of the databases.
 ///
 /// From the top, the sections are the node's summary with the cluster's worst problem, the members, the applications, the
-/// work in progress, the databases, and the last change of the leader. An empty line separates them. Each section is cut
-/// to the remaining height, less the lines that are reserved for later sections.
+/// work in progress, the databases, and the last change of the leader. An empty line separates them.
+///
+/// If the screen is too low, the summary, one database, the work in progress and the members come first, in that order.
+/// Then follow the change of the leader, the applications and the other databases. Only the applications can push the
+/// work in progress out.
 pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
-    let Size { columns, lines } = size;
-    let leader_change = view.history.last().map_or_default(describe_leader_change);
+    let Size { columns, lines: screen_height } = size;
+    let status = &view.status;
     let work: Vec<String> =
-        work_in_progress(&view.status).iter().map(|line| cut(line, columns)).collect();
-    let mut page = wrapped(&summary(&view.status), columns, lines);
-    page.push(cut(&safety(&view.status), columns));
-    // The height of a section, with the empty line above it.
-    let height = |lines: &[String]| if lines.is_empty() { 0 } else { lines.len() + 1 };
-    // Reserves room for at least one database: an empty line, the title, one row, and the count of further rows.
-    let one_database = if view.databases.is_empty() { 0 } else { 4 };
-    // The members matter more than the change of the leader, so its text gets only the lines that they leave.
-    // Their section has an empty line, the title, and one row for each member.
-    let members_height = 2 + view.status.members.len();
-    let needed = page.len() + members_height + one_database + height(&work);
-    let leader_change = wrapped(&leader_change, columns, lines.saturating_sub(needed + 1));
-    // The lines that are left for the next section, without its empty line and those of the change of the leader.
-    let room = |page: &[String]| lines.saturating_sub(page.len() + height(&leader_change) + 1);
-    let for_members = room(&page).saturating_sub(one_database + height(&work));
-    page.extend(spaced(cut_table(&members(&view.status), columns, for_members, "members")));
-    let applications = applications(&view.status);
-    let for_applications = room(&page).saturating_sub(one_database);
+        work_in_progress(status).iter().map(|line| cut(line, columns)).collect();
+    let databases_min_height = if view.databases.is_empty() { 0 } else { DATABASES_MIN_HEIGHT };
+
+    let mut shown = wrapped(&summary(status), columns, screen_height);
+    shown.push(cut(&safety(status), columns));
+
+    // The footer gets the lines that the more important sections leave.
+    let members_height = TABLE_HEAD_HEIGHT + status.members.len();
+    let above_footer = shown.len() + members_height + spaced_height(&work) + databases_min_height;
+    let leader_change = view.history.last().map_or_default(describe_leader_change);
+    let footer = wrapped(&leader_change, columns, screen_height.saturating_sub(above_footer + 1));
+
+    // The lines for the next section, without its empty line, if `reserved` lines and the footer have to follow.
+    let room = |shown: &[String], reserved: usize| {
+        screen_height.saturating_sub(shown.len() + 1 + reserved + spaced_height(&footer))
+    };
+
+    let members_room = room(&shown, spaced_height(&work) + databases_min_height);
+    shown.extend(spaced(cut_table(&members(status), columns, members_room, "members")));
+
+    let applications_room = room(&shown, databases_min_height);
     // A single line could show only the table's title.
-    if for_applications > 1 {
-        page.extend(spaced(cut_table(&applications, columns, for_applications, "lines")));
+    if applications_room > 1 {
+        shown.extend(spaced(cut_table(&applications(status), columns, applications_room, "lines")));
     }
-    let for_work = room(&page).saturating_sub(one_database);
-    page.extend(spaced(work.into_iter().take(for_work).collect()));
+
+    let work_room = room(&shown, databases_min_height);
+    shown.extend(spaced(work.into_iter().take(work_room).collect()));
+
     if !view.databases.is_empty() {
-        let for_databases = room(&page);
-        page.extend(spaced(cut_table(databases, columns, for_databases, "databases")));
+        let databases_room = room(&shown, 0);
+        shown.extend(spaced(cut_table(databases, columns, databases_room, "databases")));
     }
-    page.extend(spaced(leader_change));
-    page.truncate(lines);
-    page
+
+    shown.extend(spaced(footer));
+    shown.truncate(screen_height);
+    shown
+}
+
+/// The number of lines that [`spaced`] returns.
+fn spaced_height(lines: &[String]) -> usize {
+    if lines.is_empty() { 0 } else { lines.len() + 1 }
 }
 
 /// Puts an empty line before the lines, if there are any.
@@ -95,7 +114,7 @@ fn spaced(lines: Vec<String>) -> impl Iterator<Item = String> {
 }
 
 /// Cuts a table to `columns` and to `room` lines. The last line then says how many rows were left out, and calls them
-/// `what`.
+/// `what`. The title and that line stay even if `room` is less than 2.
 fn cut_table(table: &str, columns: usize, room: usize, what: &str) -> Vec<String> {
     let mut lines: Vec<String> = table.lines().map(|line| cut(line, columns)).collect();
     if lines.len() > room {

@@ -1,6 +1,6 @@
 //! The options that say which node a subcommand asks, and the client that they lead to.
 //!
-//! [`Target`] is part of the arguments of every subcommand that uses the node's HTTP API. It finds the node in one of
+//! [`NodeArgs`] is part of the arguments of every subcommand that uses the node's HTTP API. It finds the node in one of
 //! three ways: at the URL of `--api`, in the local test cluster of `litefs-py dev` that `--dir` names, or else at the
 //! Unix socket in the configuration file. [`ConfigFile`] is the same choice for the commands that only read that file.
 
@@ -62,7 +62,7 @@ impl ConfigFile {
 }
 
 impl Target {
-    /// Returns the target for the node that has this configuration file.
+    /// Returns the options for the node that has this configuration file.
     pub fn for_config(config: &Path) -> Self {
         Self { config: config.to_owned(), api: None, token_file: None, dir: None, node: None }
     }
@@ -123,8 +123,9 @@ impl Target {
         })
     }
 
-    /// Returns the running node's configuration, including changes by `config set`. If no node answers, it is read from
+    /// Returns the running node's configuration, including changes by `config set`. If that fails, it is read from
     /// the file.
+    // RENAME settings -> running_or_file_config
     pub fn settings(&self) -> Result<Config, Failure> {
         let failure = match self.running_config() {
             Ok(config) => return Ok(config),

@@ -2,7 +2,7 @@
 //!
 //! The nodes authenticate each other with certificates from that CA. A new node gets its certificate by presenting a
 //! token to `litefs-py join`. Each subcommand here is one request that the leader answers. All such answers share one
-//! enum, so each subcommand checks that it has got the variant that it expects.
+//! enum, so a subcommand that needs data from it checks that it has got the variant that it expects.
 
 use super::member::{CommonArgs, ask};
 use super::output::{format_duration, json, or_dash, print, table};

@@ -1,6 +1,6 @@
 //! Formats what a node reports as text, for `status`, `top`, `databases`, `app list` and `backup status`.
 //!
-//! Each function returns one section, and prints nothing. [`cluster`] joins the sections into the output of `status`. The
+//! Most functions return one section, and none prints. [`cluster`] joins the sections into the output of `status`. The
 //! full-screen commands arrange them in their own way. A *target* is a bucket or a directory that has the backup, and a
 //! database's *position* is its transaction number and checksum. In the titles of a table, the prefix `>` aligns the column
 //! to the right.
@@ -63,7 +63,7 @@ pub fn cluster(status: &Status) -> String {
     for path in &status.unpublished_files {
         let _ = writeln!(text, "only this node has the newest content of {path:?}");
     }
-    text += &blocks(&status.blocks);
+    text += &missing_blocks(&status.blocks);
     text.extend(work.into_iter().map(|line| line + "\n"));
     // The last section has the versions, and the problems with their remedies.
     let _ =
@@ -81,11 +81,11 @@ pub fn cluster(status: &Status) -> String {
 /// Returns a line for each piece of work in progress, such as the copy of a database to another node.
 pub fn work_in_progress(status: &Status) -> Vec<String> {
     let work = status.work.iter().map(ToString::to_string);
-    status.snapshots.iter().map(progress).chain(work).collect()
+    status.snapshots.iter().map(snapshot_progress).chain(work).collect()
 }
 
 /// Returns a line for each member that lacks blocks, the pieces in which large files are stored, and one if any are lost.
-fn blocks(blocks: &BlockStatus) -> String {
+fn missing_blocks(blocks: &BlockStatus) -> String {
     let mut text = String::new();
     for (member, bytes) in &blocks.missing_bytes_by_member {
         let bytes = size(*bytes);
@@ -237,7 +237,7 @@ pub fn backup(target: &BackupStatus) -> String {
 
 /// Describes the copy of a database between two nodes, such as
 /// `app.db to n4: sending, 2.1 GiB of 5.0 GiB (41 %), 180 MiB/s, 17s left; 1.2 GiB were there`.
-fn progress(snapshot: &SnapshotProgress) -> String {
+fn snapshot_progress(snapshot: &SnapshotProgress) -> String {
     let (way, stage) = match snapshot.stage {
         SnapshotStage::Sending => ("to", "sending"),
         SnapshotStage::Comparing => ("with", "comparing the pages"),
@@ -267,7 +267,7 @@ fn progress(snapshot: &SnapshotProgress) -> String {
 
 /// Returns the table of the databases, with all columns.
 pub fn databases(databases: &[DatabaseStatus]) -> String {
-    let rows: Vec<_> = databases.iter().map(row).collect();
+    let rows: Vec<_> = databases.iter().map(database_row).collect();
     table(["NAME", "POSITION", ">SIZE", "JOURNAL", ">WAL", "WRITER", ">WAITING"], &rows)
 }
 
@@ -295,7 +295,7 @@ pub fn databases_within(databases: &[DatabaseStatus], columns: usize) -> String 
     if fits_width(&wide, columns) {
         return wide;
     }
-    let rows: Vec<_> = databases.iter().map(row).collect();
+    let rows: Vec<_> = databases.iter().map(database_row).collect();
     let medium_rows = rows.iter().map(|[name, position, size, _, _, writer, _]| {
         [name.clone(), position.clone(), size.clone(), writer.clone()]
     });
@@ -316,7 +316,7 @@ pub fn fits_width(text: &str, columns: usize) -> bool {
 }
 
 /// Returns the cells of a database, in the order of the columns of [`databases`].
-fn row(database: &DatabaseStatus) -> [String; 7] {
+fn database_row(database: &DatabaseStatus) -> [String; 7] {
     let journal = match database.journal {
         JournalMode::Wal => "wal",
         JournalMode::Rollback => "rollback",

@@ -13,7 +13,7 @@ use super::worker::LEASE;
 use super::{Operation, POLL_INTERVAL};
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::local_copy::UndoCopy;
+use crate::local_copy::PlainCopy;
 use crate::revert;
 use crate::start::describe_placement;
 use litefs_py_base::applications::ApplicationState;
@@ -179,7 +179,7 @@ impl<'a> Operation<'a> {
         if let Some(status) = cluster.history()?.operation {
             operation.revert_data(&status)?;
         }
-        UndoCopy::remove(&cluster.installation().undo_directory());
+        PlainCopy::remove(&cluster.installation().undo_directory());
         Ok(())
     }
 

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use crate::cluster::{Cluster, block_on, warnings};
 use crate::definition::Adoption;
 use crate::error::Error;
-use crate::local_copy::UndoCopy;
+use crate::local_copy::PlainCopy;
 use crate::operation::{Operation, StartOutcome};
 use litefs_py_base::applications::ApplicationStatus;
 use litefs_py_base::engine::Status;
@@ -78,6 +78,6 @@ pub fn confirm_release(cluster: &Cluster<'_>, release: u64) -> Result<Placement,
         let advice = advice_on_failed_release(cluster, release);
         Error::ReleaseFailed(format!("{name} has failed after its first check: {why}\n{advice}"))
     })?;
-    UndoCopy::remove(&cluster.installation().undo_directory());
+    PlainCopy::remove(&cluster.installation().undo_directory());
     await_standbys(cluster)
 }

@@ -100,7 +100,7 @@ fn describe_standbys(
     lines.join("\n") + "\n"
 }
 
-/// Says why a member is no standby, or how to make it application.
+/// Says why a member is no standby, or how to make it one.
 fn advice_for_member(cluster: &Cluster<'_>, status: &Status, member: &str) -> String {
     if !status.members.iter().any(|it| it.name == member && it.reachable) {
         "it cannot be reached, and gets the definition when it is back".to_owned()

@@ -73,7 +73,7 @@ pub struct Update<'a> {
 impl<'a> Update<'a> {
     /// Makes or finds the new definition, checks it, and chooses between a stop and a rolling update.
     pub fn plan(cluster: &'a Cluster<'a>, request: &'a UpdateRequest) -> Result<Self, Error> {
-        let (approval, present) = cluster.current_definition()?;
+        let (approval, present) = cluster.await_current_definition()?;
         let source = if let Some(id) = &request.common.definition {
             DefinitionSource::Stored(Box::new(StoredDefinition::find(
                 cluster,

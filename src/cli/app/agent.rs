@@ -83,7 +83,7 @@ struct Worker {
 
 /// Runs the agent until the process is terminated.
 pub fn run(Args { target }: &Args) -> Result<(), Failure> {
-    // A `Cluster` is the context for one application. Only the node's settings are needed here, so the name is empty.
+    // An `AppContext` belongs to one application. Only the node's settings are needed here, so the name is empty.
     let cluster = local_node::open_as_root(target, "")?;
     logging::init(&cluster.config.log)?;
     let failed = |error| Failure::new(Exit::OsError, format!("cannot start the agent: {error}"));

@@ -4,7 +4,7 @@
 //! (the supervising process) on that machine starts or stops it. The node answers when that has happened or the
 //! request's timeout has passed, so the command checks the returned state, and fails if it is not the requested one.
 //!
-//! [`Common`] has the options of all these subcommands: `target`, the node to ask, and `json`. [`Named`] adds the
+//! [`Common`] has the options of all these subcommands: `target`, the node to ask, and `json`. [`AppArgs`] adds the
 //! application's name.
 
 use super::arguments::{Common, IfActive, Named};

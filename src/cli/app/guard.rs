@@ -19,7 +19,7 @@ use crate::{Exit, Failure, block_on, logging};
 use litefs_py_applications::Cluster;
 use litefs_py_applications::definition::Installation;
 use litefs_py_applications::operation::Operation;
-use litefs_py_applications::settings::installed;
+use litefs_py_applications::settings;
 use litefs_py_base::approvals::Approval;
 use litefs_py_guard::{GuardError, GuardExit, Settings};
 use litefs_py_supervision::Job;
@@ -28,6 +28,7 @@ use litefs_py_supervision::Job;
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const NO_FAILURE: Result<(), String> = Ok(());
 
 /// The arguments of `app guard` and `app revert`.
 #[derive(Debug, clap::Args)]
@@ -41,7 +42,7 @@ pub struct GuardArgs {
 /// The arguments of `app cover`.
 #[derive(Debug, clap::Args)]
 pub struct CoverArgs {
-    /// Uncover those of services instead, until the next time.
+    /// Remove the covers of systemd services instead, until this command runs again without --lift.
     #[arg(long)]
     lift: bool,
 }
@@ -65,8 +66,8 @@ fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
     let cluster = local_node::open_as_root(target, name)?;
     // This machine's copy of the definition, with the approval under which it was installed.
     let installation = cluster.installation();
-    let installed_settings = |approval: &Approval| -> Result<Settings, Failure> {
-        let (_definition, settings) = installed(&cluster, approval, &target.config)?;
+    let load_settings = |approval: &Approval| -> Result<Settings, Failure> {
+        let (_definition, settings) = settings::installed(&cluster, approval, &target.config)?;
         Ok(settings)
     };
 
@@ -78,14 +79,14 @@ fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
         // one is approved, the guard learns that with the node's first answer to its reports.
         Err(failure) => {
             let installed_approval = installation.approval().ok_or(failure)?;
-            return Ok(Some(installed_settings(&installed_approval)?));
+            return Ok(Some(load_settings(&installed_approval)?));
         }
     };
     // An approval without a definition means that the application was removed.
     let Some(definition_id) = &approval.definition else { return Ok(None) };
 
     if installation.approval().as_ref() != Some(&approval) {
-        // A new application must first work on the machine where it was added, its origin. Until then, the others wait.
+        // A new application must first work on the machine where it was added. Until then, the others wait.
         let definition = cluster.store().read(definition_id)?;
         if cluster.must_wait_for_first_machine(&definition)? {
             return Ok(None);
@@ -97,7 +98,7 @@ fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
         installation.update(&approval, &cluster.store())?;
         tracing::info!("revision {} of {name} is installed", approval.revision);
     }
-    Ok(Some(installed_settings(&approval)?))
+    Ok(Some(load_settings(&approval)?))
 }
 
 /// Returns whether the guard could not get a port or an address. That happens before it starts the application, so this
@@ -120,6 +121,7 @@ pub fn run(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
         // `process` holds what outlives each definition: the listening ports, the connection to the node and the signals.
         let mut process = open_guard_process(target, name).await?;
         process.tell_systemd();
+        // A `Job` logs the failures of a repeated task, and chooses the pause before its next round.
         let job = Job::new(format!("installing {name}"), IDLE_INTERVAL);
         let mut job = job.with_retry_delays(RETRY_DELAY, RETRY_DELAY);
         loop {
@@ -129,24 +131,22 @@ pub fn run(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
                 .map_err(|error| Failure::new(Exit::Software, error.to_string()))?;
 
             // `serve` supervises the application until a signal arrives, or another definition is approved.
-            let mut is_outdated = false;
-            let outcome = match installed {
-                Ok(None) => Ok(()),
+            let pause = match installed {
+                Ok(None) => job.record(&NO_FAILURE),
                 Ok(Some(settings)) => match serve(settings, &mut process).await {
                     Ok(GuardExit::Signalled) => return Ok(()),
+                    // The new definition is installed at once.
                     Ok(GuardExit::Outdated) => {
-                        is_outdated = true;
-                        Ok(())
+                        job.record(&NO_FAILURE);
+                        Duration::ZERO
                     }
-                    Err(error) if is_retryable(&error) => Err(error.to_string()),
+                    Err(error) if is_retryable(&error) => {
+                        job.record(&Err::<(), _>(error.to_string()))
+                    }
                     Err(error) => return Err(error.into()),
                 },
-                Err(failure) => Err(failure.message),
+                Err(failure) => job.record(&Err::<(), _>(failure.message)),
             };
-
-            // `record` logs a failure, and returns the usual pause. A new definition is installed without one.
-            let usual_pause = job.record(&outcome);
-            let pause = if is_outdated { Duration::ZERO } else { usual_pause };
             if process.is_stopped_within(pause).await {
                 return Ok(());
             }

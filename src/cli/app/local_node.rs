@@ -1,7 +1,7 @@
 //! Connects the crate `applications` to this machine's node and to the terminal.
 //!
-//! That crate adds, updates, restores and removes applications, but knows nothing of the command line. It works through a
-//! [`Cluster`], the context for one application, which [`open`] and [`open_as_root`] build for the `app` subcommands.
+//! That crate adds, updates, restores and removes applications, but knows nothing of the command line. It works through an
+//! [`AppContext`] for one application, which [`open`] and [`open_as_root`] build for the `app` subcommands.
 //! [`LocalNode`] gives it the node's API, the mount and the backup, and [`Terminal`] shows its progress. The two `From`
 //! implementations carry errors in both directions without losing their exit codes.
 
@@ -33,7 +33,7 @@ pub fn open<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, Failure> 
     let config = target.running_config()?;
     // This is `Some` if the node belongs to a local test cluster of `litefs-py dev`.
     let dev = dev::machine_of(&config);
-    let node = Arc::new(LocalNode(SourceArgs::for_node(target.clone())));
+    let node = Arc::new(LocalNode { options: SourceArgs::for_node(target.clone()) });
     Ok(Cluster { node, observer: &Terminal, config, app_name: name, dev })
 }
 
@@ -94,36 +94,40 @@ impl From<Failure> for Error {
     }
 }
 
-/// This machine's node. The options find the node (the field `node`), and through its configuration the backup.
-struct LocalNode(SourceArgs);
+/// This machine's node.
+struct LocalNode {
+    /// The options that say which node to ask, and select the backup in its configuration.
+    options: SourceArgs,
+}
 
 impl Node for LocalNode {
     // `Node` documents these methods. Each passes on to the code of the commands `backup` and `restore`.
     fn client(&self) -> Result<Client, Error> {
-        Ok(block_on(self.0.node.client())?)
+        Ok(block_on(self.options.node.client())?)
     }
 
     fn mount(&self) -> Result<Mount, Error> {
-        Ok(LiveMount::open(&self.0)?.mount)
+        Ok(LiveMount::open(&self.options)?.mount)
     }
 
     fn back_up(&self, request: &BackupRequest) -> Result<(), Error> {
-        Ok(back_up_within_timeout(&self.0.node, request).map(drop)?)
+        Ok(back_up_within_timeout(&self.options.node, request).map(drop)?)
     }
 
     fn back_up_moment(&self, root: &Path) -> Result<Moment, Error> {
-        Ok(self.0.back_up_moment(root)?)
+        Ok(self.options.back_up_moment(root)?)
     }
 
     fn backup_at(&self, at_ms: i64) -> Result<Source, Error> {
-        Ok(self.0.open_for_time(self.0.open()?, at_ms))
+        let first_working_backup = self.options.open()?;
+        Ok(self.options.open_for_time(first_working_backup, at_ms))
     }
 
     fn find_backup(
         &self,
         suits: &mut dyn FnMut(&Source) -> Result<bool, Error>,
     ) -> Result<Option<Source>, Error> {
-        Ok(self.0.open_matching(|source| Ok(suits(source)?))?)
+        Ok(self.options.open_matching(|source| Ok(suits(source)?))?)
     }
 }
 

@@ -6,7 +6,7 @@ use crate::Failure;
 use crate::backup::read_at_for_node;
 use crate::run::application_name;
 use crate::target::Target;
-use litefs_py_applications::rollback::{Destination, Rollback, RollbackRequest};
+use litefs_py_applications::rollback::{Destination, RollbackPlan, RollbackRequest};
 
 /// The arguments of `litefs-py app rollback`.
 #[derive(Debug, clap::Args)]
@@ -46,7 +46,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         force: args.force,
         is_unattended: args.yes,
     };
-    let rollback = Rollback::plan(&cluster, request)?;
+    let rollback = RollbackPlan::plan(&cluster, request)?;
     if let Some(text) = rollback.describe()? {
         plan::confirm(&text, args.yes)?;
     }

@@ -33,7 +33,7 @@ pub fn check(name: &str, application: &Application, config: &Config) -> Result<(
 /// Starts this machine's agent, so that it can run applications. Returns the seed's applications that the cluster has
 /// never had, in the order in which to add them. One that was added and later removed is not among them, and so stays
 /// removed.
-pub fn serve_and_list_missing<'a>(
+pub fn start_service_and_list_missing<'a>(
     seed: &'a Seed,
     target: &Target,
 ) -> Result<Vec<(&'a String, &'a Application)>, Failure> {

@@ -4,8 +4,6 @@
 //! and `forget` are requests to a running node. `list` and `drill` read the targets directly, and so also work after
 //! the cluster is lost. A *drill* is a test restore whose copies are discarded. *Blocks* are the pieces of large files,
 //! which are stored apart from the databases.
-//!
-//! The type [`Target`] is something else than a target of the backup: it has the options that say which node to ask.
 
 use std::path::PathBuf;
 use std::time::Duration;

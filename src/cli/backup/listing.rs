@@ -2,9 +2,9 @@
 //!
 //! There are three kinds of listing:
 //!
-//! - The *lines* of the databases. A line is one unbroken history of a database in the backup, and the database can be
-//!   restored to any time within it. This is the default, for all databases or for the one that the path names.
-//! - The *kept states*, which are the daily, weekly, monthly and named restore points that outlive the lines.
+//! - The *timelines* of the databases. A timeline is one unbroken history of a database in the backup, and the database
+//!   can be restored to any time within it. This is the default, for all databases or for the one that the path names.
+//! - The *kept states*, which are the daily, weekly, monthly and named restore points that outlive the timelines.
 //! - The files, directories and databases at a path, as of some time. This is chosen by `--at`, or by a path that is
 //!   not a database.
 
@@ -13,7 +13,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::source::SourceArgs;
-use super::time::{OutputFormat, open_at_text};
+use super::time::{OutputFormat, open_and_read_at};
 use crate::output::{eprint_line, json, or_dash, print, size, table, utc};
 use crate::{Failure, mount_path};
 use litefs_py_backup::{BackupError, KeptState};
@@ -22,13 +22,13 @@ use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
 use litefs_py_base::console::{BackupContents, BackupEntry, EntryKind, KeptPoint};
 use litefs_py_restore::{Contents, Item, RestoreError, Source, Workspace, database_name};
 
-/// One line of a database, as `--json` prints it.
+/// One timeline of a database, as `--json` prints it.
 #[derive(Serialize)]
-struct ListedLine<'a> {
+struct ListedTimeline<'a> {
     database: &'a DatabaseName,
-    /// The start of the line, in milliseconds since 1970.
+    /// The start, in milliseconds since 1970.
     from_ms: i64,
-    /// The end of the line, or null if it has the newest state.
+    /// The end, or null if it has the newest state.
     until_ms: Option<i64>,
     /// Whether the database was deleted or excluded then.
     deleted: bool,
@@ -36,7 +36,7 @@ struct ListedLine<'a> {
     url: String,
 }
 
-/// Lists the lines or the contents of a path, whichever the arguments ask for.
+/// Lists the timelines or the contents of a path, whichever the arguments ask for.
 pub fn list(
     args: &SourceArgs,
     path: Option<&Path>,
@@ -45,12 +45,12 @@ pub fn list(
 ) -> Result<(), Failure> {
     // `root` is the path relative to the mount, and is empty for the whole mount. `source` is the opened backup.
     let root = mount_path::within(path.unwrap_or(Path::new(".")), &args.node)?;
-    let (source, at_ms) = open_at_text(at, args, OutputFormat::from_json_flag(as_json))?;
+    let (source, at_ms) = open_and_read_at(at, args, OutputFormat::from_json_flag(as_json))?;
     // This is `Some` if the path names a database that the backup has.
     let database =
         database_name(&root).filter(|name| source.catalog.databases().contains_key(name));
-    if at.is_none() && (path.is_none() || database.is_some()) {
-        return list_lines(
+    if at_ms.is_none() && (path.is_none() || database.is_some()) {
+        return list_timelines(
             &source,
             |name| database.as_ref().is_none_or(|only| only == name),
             as_json,
@@ -78,15 +78,15 @@ pub fn list(
         list_contents(&source, &contents, older, as_json)
     } else if at_ms.is_none() && as_json {
         // Programs run `backup list --json NAME` to ask whether a database has a backup. So they get an empty list of
-        // lines instead of a failure.
-        list_lines(&source, |_| false, as_json)
+        // timelines instead of a failure.
+        print(&json(&Vec::<ListedTimeline<'_>>::new())?)
     } else {
         Err(source.not_found(&root, at_ms).into())
     }
 }
 
-/// Prints the lines of the databases that `is_listed` selects. The text form adds the kept states.
-fn list_lines(
+/// Prints the timelines of the databases that `is_listed` selects. The text form adds the kept states.
+fn list_timelines(
     source: &Source,
     is_listed: impl Fn(&DatabaseName) -> bool,
     as_json: bool,
@@ -94,21 +94,21 @@ fn list_lines(
     let mut listed = Vec::new();
     for (database, history) in source.catalog.databases().iter().filter(|(name, _)| is_listed(name))
     {
-        listed.extend(history.spans().map(|(line, until_ms)| ListedLine {
+        listed.extend(history.spans().map(|(timeline, until_ms)| ListedTimeline {
             database,
-            from_ms: line.began_ms,
+            from_ms: timeline.began_ms,
             until_ms,
-            deleted: line.ended_ms.is_some(),
-            url: source.target.url_of(&line.directory(database)),
+            deleted: timeline.ended_ms.is_some(),
+            url: source.target.url_of(&timeline.directory(database)),
         }));
     }
     if as_json {
         return print(&json(&listed)?);
     }
-    let rows = listed.into_iter().map(|line| {
-        let until = line.until_ms.map_or("now".to_owned(), utc)
-            + if line.deleted { ", deleted" } else { "" };
-        [line.database.to_string(), utc(line.from_ms), until, line.url]
+    let rows = listed.into_iter().map(|timeline| {
+        let until = timeline.until_ms.map_or("now".to_owned(), utc)
+            + if timeline.deleted { ", deleted" } else { "" };
+        [timeline.database.to_string(), utc(timeline.from_ms), until, timeline.url]
     });
     print(&table(["DATABASE", "FROM", "UNTIL", "URL FOR LITESTREAM"], &rows.collect::<Vec<_>>()))?;
     let kept = kept_points(source);
@@ -176,9 +176,8 @@ fn list_contents(
         }
     });
     if as_json {
-        // `joint` is the state of the whole cluster from which the contents were read.
-        let time_ms = contents.joint.time_ms;
-        let index = contents.joint.index;
+        let cluster_state = &contents.joint;
+        let (time_ms, index) = (cluster_state.time_ms, cluster_state.index);
         return print(&json(&BackupContents {
             time_ms,
             index,

@@ -77,7 +77,7 @@ impl SourceArgs {
     }
 
     /// Whether `--from` is absent, or `is_wanted` holds for its URL.
-    pub(super) fn allows(&self, is_wanted: impl FnOnce(&str) -> bool) -> bool {
+    pub(super) fn is_from_absent_or(&self, is_wanted: impl FnOnce(&str) -> bool) -> bool {
         self.url.as_deref().is_none_or(is_wanted)
     }
 
@@ -87,7 +87,7 @@ impl SourceArgs {
         let configured = backup_config.targets.into_iter().find(|target| target.url == url);
         // The secrets of the options belong to the target of `--from`. A restore from there also opens one of the
         // node's own targets, to back up what it replaces.
-        let secrets = if self.allows(|from_url| from_url == url) {
+        let secrets = if self.is_from_absent_or(|from_url| from_url == url) {
             &self.secrets
         } else {
             &Secrets { credentials: None, key_file: None }

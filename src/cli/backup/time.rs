@@ -6,7 +6,7 @@
 //!
 //! The entry points differ in who opens the backup:
 //!
-//! - [`open_at_text`] opens the target that has the state.
+//! - [`open_and_read_at`] opens the target that has the state.
 //! - [`read_at`] uses a target that the caller has opened, and takes no `entry:NUMBER`.
 //! - [`read_at_for_node`] opens a target only if the text needs one.
 //!
@@ -97,7 +97,7 @@ pub fn read_at(text: &str, source: &Source, output: OutputFormat) -> Result<i64,
 
 /// Opens the backup for the value of `--at`. Returns the target that has the named state, and the state's time there.
 /// Without a value, it returns the first readable target and `None`, which means the newest state.
-pub fn open_at_text(
+pub fn open_and_read_at(
     text: Option<&str>,
     args: &SourceArgs,
     output: OutputFormat,
@@ -128,7 +128,7 @@ fn open_and_resolve(
         return source.zip(time_ms).ok_or_else(|| Failure::new(Exit::NoInput, why));
     }
     // A name: use the target that has it.
-    let source = match open_at_name(text, args) {
+    let source = match open_with_named_point(text, args) {
         Some(source) => source,
         None => args.open()?,
     };
@@ -147,7 +147,7 @@ fn entry_in(text: &str) -> Option<u64> {
 }
 
 /// Opens the first target that has a restore point of this name.
-fn open_at_name(text: &str, args: &SourceArgs) -> Option<Source> {
+fn open_with_named_point(text: &str, args: &SourceArgs) -> Option<Source> {
     let name = PointName::try_from(text.trim().to_owned()).ok()?;
     args.open_matching(|source| Ok(source.catalog.named(name.as_str()).is_some())).ok()?
 }
@@ -156,10 +156,10 @@ fn open_at_name(text: &str, args: &SourceArgs) -> Option<Source> {
 pub fn is_valid_at(text: &str, args: &SourceArgs) -> bool {
     entry_in(text).is_some()
         || parse(text, &Zone::local(), signed_unix_ms()).is_some()
-        || open_at_name(text, args).is_some()
+        || open_with_named_point(text, args).is_some()
 }
 
-/// Like [`open_at_text`], for a command that also works without a backup. It opens one only for a name or an entry.
+/// Like [`open_and_read_at`], for a command that also works without a backup. It opens one only for a name or an entry.
 pub fn read_at_for_node(text: &str, node: &Target) -> Result<i64, Failure> {
     if PointName::try_from(text.to_owned()).is_err() && entry_in(text).is_none() {
         return read_time(text, OutputFormat::Text);

@@ -83,7 +83,7 @@ pub struct Agent {
 impl Agent {
     pub fn start(node: &Node) -> Self {
         let (config, log) = (node.config(), node.agent_log());
-        // `service` calls this for each start. `unmanaged_command` runs this executable as a child that dies with it.
+        // `service` calls this for each start. `own_subcommand` runs this executable as a child that dies with it.
         let program = move || {
             let arguments =
                 ["app".as_ref(), "serve".as_ref(), "--config".as_ref(), config.as_os_str()];

@@ -43,14 +43,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the mount of a node that has ended is held open. Programs wait during this time, and get errors afterwards.
-const KEEP_TIME: Duration = Duration::from_secs(10);
+const MOUNT_HOLD_TIME: Duration = Duration::from_secs(10);
 
-/// Overrides [`KEEP_TIME`], in milliseconds, for tests of those errors.
+/// Overrides [`MOUNT_HOLD_TIME`], in milliseconds, for tests of those errors.
 const KEEP_VARIABLE: &str = "LITEFS_PY_DEV_KEEP_MS";
 
 fn keep_time() -> Duration {
     let override_ms = std::env::var(KEEP_VARIABLE).ok().and_then(|text| text.parse().ok());
-    override_ms.map_or(KEEP_TIME, Duration::from_millis)
+    override_ms.map_or(MOUNT_HOLD_TIME, Duration::from_millis)
 }
 
 /// One node of the cluster, with its processes.
@@ -174,7 +174,7 @@ struct Cluster<'a> {
     layout: &'a Layout,
     /// How long the nodes may take to become ready.
     timeout: Duration,
-    /// [`KEEP_TIME`], or what a test has set.
+    /// [`MOUNT_HOLD_TIME`], or what a test has set.
     keep_time: Duration,
     slots: Vec<NodeSlot<'a>>,
     witness: Option<Witness>,
@@ -261,7 +261,7 @@ impl Cluster<'_> {
 
     /// Notices the nodes that have ended. Each is reported once, and its applications are killed.
     ///
-    /// Programs that use such a node's mount wait for [`KEEP_TIME`]. Then the fd store is cleared, so that they get errors.
+    /// Programs that use such a node's mount wait for [`MOUNT_HOLD_TIME`]. Then the fd store is cleared, so that they get errors.
     /// The dead mount is not removed, because a program could then create a database in the directory beneath it, which
     /// nobody replicates.
     fn handle_ended_nodes(&mut self) {
@@ -319,12 +319,12 @@ impl Cluster<'_> {
         // This kills the node's applications. Wait for them too, because a guard that is still dying would accept the
         // connection of the next client, and then reset it.
         self.handle_ended_nodes();
-        let guards_ended = async {
+        let agents_ended = async {
             while self.slots.iter().any(|slot| slot.ended.is_some() && slot.is_agent_running()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(KILL_TIMEOUT, guards_ended).await.is_err() {
+        if tokio::time::timeout(KILL_TIMEOUT, agents_ended).await.is_err() {
             print_message(&format!("a process of an application on {name} has not ended"));
         }
         Ok(pid)
@@ -451,7 +451,7 @@ impl Cluster<'_> {
         detach_all(self.layout);
         let all_ended = async {
             self.until_nodes_ended().await;
-            self.until_guards_ended().await;
+            self.until_agents_ended().await;
         };
         if tokio::time::timeout(KILL_TIMEOUT, all_ended).await.is_err() {
             print_message(
@@ -466,7 +466,7 @@ impl Cluster<'_> {
         for slot in &self.slots {
             slot.stop_agent(Signal::TERM);
         }
-        if tokio::time::timeout(STOP_TIMEOUT, self.until_guards_ended()).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, self.until_agents_ended()).await.is_err() {
             print_message(&format!("not all applications ended within {STOP_TIMEOUT:?}"));
         }
         for process in self.processes() {
@@ -476,7 +476,7 @@ impl Cluster<'_> {
     }
 
     /// Waits until all agents have ended, and so their guards and applications too.
-    async fn until_guards_ended(&self) {
+    async fn until_agents_ended(&self) {
         while self.slots.iter().any(NodeSlot::is_agent_running) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -1,6 +1,5 @@
 //! The checks of `litefs-py doctor` for the operating system: FUSE passthrough, the limit of open files, the kernel's
-//! timeout for FUSE requests, and the clock. Each function returns one [`Check`], which is a row of the command's
-//! table.
+//! timeout for FUSE requests, and the clock. Each gives one [`Check`], which is a row of the command's table.
 
 use std::path::Path;
 
@@ -11,7 +10,7 @@ use litefs_py_base::report::doctor::Check;
 use litefs_py_config::{Config, Passthrough};
 
 /// The first version of Linux with FUSE passthrough.
-const PASSTHROUGH: (u32, u32) = (6, 9);
+const PASSTHROUGH_KERNEL_VERSION: (u32, u32) = (6, 9);
 /// How many open files a node needs for some hundred databases and their connections.
 const FILES_MIN: u64 = 4096;
 /// Where the kernel's settings for FUSE are.
@@ -30,7 +29,7 @@ pub fn passthrough(config: &Config) -> Check {
         return Check::fine(name, "turned off by mount.passthrough");
     }
     match version(&release) {
-        Some(version) if version < PASSTHROUGH => Check::warning(
+        Some(version) if version < PASSTHROUGH_KERNEL_VERSION => Check::warning(
             name,
             format!("Linux {release} has none"),
             format!("it needs Linux 6.9 or later; {WITHOUT_PASSTHROUGH}"),

@@ -28,7 +28,7 @@ use litefs_py_base::not_added::{self, NotAdded};
 use litefs_py_guard::{systemctl, tool};
 use litefs_py_seed::exchange::{self, Host, State};
 use litefs_py_seed::media::SEED_PATH;
-use litefs_py_seed::{Machine, Seed, SeedError, machine};
+use litefs_py_seed::{Machine, Seed, SeedError, machine as machine_setup};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after a failed step. It is long because a registry limits how often an image may be pulled, and a cluster
@@ -125,7 +125,7 @@ fn follow(
     let sets_up_machine = args.whole_machine && !args.config.exists();
     if sets_up_machine {
         // This comes first, so that the user can log in whatever else is wrong.
-        machine::authorize_keys(&seed, Path::new("/"))?;
+        machine_setup::authorize_keys(&seed, Path::new("/"))?;
     }
     let machine = find_local_machine(args, &seed)?;
     if sets_up_machine {
@@ -144,14 +144,14 @@ fn follow(
     let _listening = local.listen()?;
     let mut is_done = false;
     while is_current() && !local.seed.has_expired() {
-        let outcome = if is_done { Ok(None) } else { advance(&local, progress) };
-        is_done = outcome == Ok(None);
+        let outcome = if is_done { Ok(Step::Done) } else { advance(&local, progress) };
+        is_done = matches!(outcome, Ok(Step::Done));
         let (status, pause) = match outcome {
-            Ok(None) => (
+            Ok(Step::Done) => (
                 format!("done: machines with this seed can join until {}", local.seed.expiry()),
                 POLL_INTERVAL,
             ),
-            Ok(Some(waiting)) => (waiting, POLL_INTERVAL),
+            Ok(Step::Continue { status }) => (status, POLL_INTERVAL),
             Err(failure) => (failure.message, RETRY_DELAY),
         };
         progress.report(&status);
@@ -164,7 +164,7 @@ fn follow(
 fn find_local_machine(args: &Args, seed: &Seed) -> Result<Machine, Failure> {
     let config = if args.config.exists() { Some(load_config(&args.config)?) } else { None };
     let Some(name) = config.map(|config| config.node.name).or_else(|| args.name.clone()) else {
-        return Ok(machine::identify(seed)?.clone());
+        return Ok(machine_setup::identify(seed)?.clone());
     };
     let entry = seed.machines.iter().find(|machine| machine.name == name).cloned();
     entry.ok_or_else(|| {
@@ -180,7 +180,7 @@ fn set_up_machine(seed: &Seed, machine: &Machine) -> Result<(), Failure> {
     let failed = |what: &str, error: &dyn std::fmt::Display| {
         Failure::new(Exit::OsError, format!("cannot {what}: {error}"))
     };
-    let has_network_changed = machine::configure(seed, machine, Path::new("/"))?;
+    let has_network_changed = machine_setup::configure(seed, machine, Path::new("/"))?;
     if has_network_changed {
         tool::output(tool::command("networkctl").arg("reload"))
             .map_err(|error| failed("set the address", &error))?;
@@ -189,30 +189,37 @@ fn set_up_machine(seed: &Seed, machine: &Machine) -> Result<(), Failure> {
         .map_err(|error| failed("set the host name", &error))
 }
 
-/// Takes the next step. Returns what the machine waits for, or `None` if nothing is left.
-fn advance(local: &LocalMachine, progress: &mut StatusLine) -> Result<Option<String>, Failure> {
+/// The result of one step of the set-up.
+enum Step {
+    /// Nothing is left to do.
+    Done,
+    /// More steps follow. `status` tells the user what has happened, or what the machine waits for.
+    Continue { status: String },
+}
+
+/// Takes the next step.
+fn advance(local: &LocalMachine, progress: &mut StatusLine) -> Result<Step, Failure> {
     if local.state().map_err(|why| Failure::new(Exit::Config, why))? == State::Blank {
         // `enter` founds or joins the cluster, which writes the node's configuration.
         if let EnterOutcome::Waiting(why) = enter(local)? {
-            return Ok(Some(why));
+            return Ok(Step::Continue { status: why });
         }
         systemctl(&["start", "--no-block", "litefs-py.service"]).map_err(|error| {
             Failure::new(Exit::OsError, format!("cannot start the node: {error}"))
         })?;
-        return Ok(Some(format!(
-            "{} has entered the cluster {}",
-            local.name(),
-            local.seed.cluster
-        )));
+        let status = format!("{} has entered the cluster {}", local.name(), local.seed.cluster);
+        return Ok(Step::Continue { status });
     }
     let status = block_on(local.status());
     let Some(status) = status.ok().filter(has_joined) else {
-        return Ok(Some("waiting until the node is ready and votes".to_owned()));
+        return Ok(Step::Continue {
+            status: "waiting until the node is ready and votes".to_owned(),
+        });
     };
     // The applications are added even if the witness is down. Its failure is reported afterwards.
     let witness = add_witness(local, &status);
-    let waiting = add_applications(local, progress)?;
-    witness.map(|()| waiting)
+    let step = add_applications(local, progress)?;
+    witness.map(|()| step)
 }
 
 /// Adds the seed's witness, unless the cluster has one already.
@@ -227,14 +234,19 @@ fn add_witness(local: &LocalMachine, status: &Status) -> Result<(), Failure> {
     })
 }
 
-/// Adds the seed's applications that the cluster lacks. If another machine has that job, it returns a text that says so.
+/// Returns the name of a member that comes before this machine in the seed, if there is one. Only the first member adds
+/// applications, so that two machines do not add the same one.
+fn earlier_member(local: &LocalMachine) -> Result<Option<String>, Failure> {
+    let earlier = local.seed.machines.iter().take_while(|other| **other != local.machine);
+    let states = block_on(async { Ok(exchange::ask_for_states(&local.tls, earlier).await) })?;
+    let member = states.iter().find(|(_, state)| *state == Ok(State::Member));
+    Ok(member.map(|(machine, _)| machine.name.clone()))
+}
+
+/// Adds the seed's applications that the cluster lacks, or leaves that to an [earlier member](earlier_member).
 /// A failure does not keep the other applications from being tried, and the last one is returned.
-fn add_applications(
-    local: &LocalMachine,
-    progress: &mut StatusLine,
-) -> Result<Option<String>, Failure> {
-    // This also starts the service with which this machine runs applications.
-    let missing = seeded::serve_and_list_missing(&local.seed, &local.target)?;
+fn add_applications(local: &LocalMachine, progress: &mut StatusLine) -> Result<Step, Failure> {
+    let missing = seeded::start_service_and_list_missing(&local.seed, &local.target)?;
     let data_dir = load_config(&local.target.config)?.data_dir;
     // A file in the data directory has the reason why each application is not added yet. The node reports those reasons
     // as problems of the cluster.
@@ -245,21 +257,18 @@ fn add_applications(
     };
     reasons.retain(|name, _| missing.iter().any(|(other, _)| *other == name));
     save_reasons(&reasons)?;
-    let Some((first, _)) = missing.first() else { return Ok(None) };
-    // Only the first member in the seed's order adds applications, so that two machines do not add the same one.
-    let earlier = local.seed.machines.iter().take_while(|other| **other != local.machine);
-    let states = block_on(async { Ok(exchange::ask_for_states(&local.tls, earlier).await) })?;
-    if let Some((adder, _)) = states.iter().find(|(_, state)| *state == Ok(State::Member)) {
-        return Ok(Some(format!("waiting for {} to add {first}", adder.name)));
+    let Some((first, _)) = missing.first() else { return Ok(Step::Done) };
+    if let Some(adder) = earlier_member(local)? {
+        return Ok(Step::Continue { status: format!("waiting for {adder} to add {first}") });
     }
-    // This machine adds them.
+
     for (name, _) in &missing {
         reasons
             .entry((*name).clone())
             .or_insert_with(|| "it is in the seed, and is being added".to_owned());
     }
     save_reasons(&reasons)?;
-    let mut outcome = Ok(None);
+    let mut outcome = Ok(Step::Done);
     for (name, application) in missing {
         progress.report(&format!("adding {name}"));
         if let Err(Failure { exit, message }) =

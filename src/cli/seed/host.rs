@@ -60,9 +60,10 @@ pub struct LocalMachine {
     /// Whether this machine is founding or joining right now. It is set before a member is asked for a token. Otherwise
     /// the seed's first machine could take this one for blank, and found a second cluster.
     pub is_entering: AtomicBool,
-    /// The lock that this machine holds while it migrates the schema as LiteFS's primary. Meanwhile it gives that role
-    /// to nobody, because the next primary would run the interrupted migration again, and apply a part of it twice.
-    pub primary_role: Mutex<()>,
+    /// The lock that this machine holds while `litefs-py serve` migrates the application's schema, for which it has to be
+    /// LiteFS's primary. Meanwhile it gives that role to no other machine that wants to migrate, because the next primary
+    /// would run the interrupted migration again, and apply a part of it twice.
+    pub migration_lock: Mutex<()>,
 }
 
 impl LocalMachine {
@@ -81,7 +82,7 @@ impl LocalMachine {
             machine,
             target: Target::for_config(config),
             is_entering: AtomicBool::new(false),
-            primary_role: Mutex::new(()),
+            migration_lock: Mutex::new(()),
         })
     }
 
@@ -93,7 +94,7 @@ impl LocalMachine {
     /// migrates, and if it is not the primary.
     pub async fn give_up_primary_role(&self, to: Option<&str>) -> Result<(), Failure> {
         let try_again = |why: &str| Failure::new(Exit::TryAgain, format!("{} {why}", self.name()));
-        let _role = self.primary_role.try_lock().map_err(|_| try_again("is migrating"))?;
+        let _role = self.migration_lock.try_lock().map_err(|_| try_again("is migrating"))?;
         let is_litefs = load_config(&self.target.config)?.engine == EngineKind::Litefs;
         // A replica would pass the request on, and so take the role from whichever node has it.
         if !is_litefs || self.status().await?.role != Role::Primary {
@@ -105,7 +106,7 @@ impl LocalMachine {
 
     /// Creates a join token for another machine. If that machine was reinstalled, the member that it used to be is
     /// removed first.
-    async fn token_for(&self, machine: &Machine) -> Result<String, Failure> {
+    async fn prepare_join(&self, machine: &Machine) -> Result<String, Failure> {
         let client = self.target.client().await?;
         let name = &machine.name;
         let try_again = |why: String| Err(Failure::new(Exit::TryAgain, why));
@@ -227,7 +228,7 @@ impl Host for LocalMachine {
         if self.state()? != State::Member || self.seed.has_expired() {
             return Err(format!("{} cannot let machines in", self.name()));
         }
-        self.token_for(machine).await.map_err(|failure| failure.message)
+        self.prepare_join(machine).await.map_err(|failure| failure.message)
     }
 
     /// Makes the member `name` LiteFS's primary.

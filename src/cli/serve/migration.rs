@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::MutexGuard;
 use tokio::time::{sleep, timeout};
 
-use super::{POLL_INTERVAL, wait_until_current};
+use super::{POLL_INTERVAL, wait_until_ready_for_application};
 use crate::progress::StatusLine;
 use crate::runtime::in_thread;
 use crate::seed::host::LocalMachine;
@@ -30,7 +30,7 @@ use litefs_py_seed::exchange::{Host, ask_for_handover};
 use litefs_py_supervision::Turn;
 
 const LOCK_FILE: &str = "litefs-py-migrate.lock";
-/// How long this node waits when it passes the role of LiteFS's primary on.
+/// How long this node waits for another one to take the role of LiteFS's primary from it.
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// This node's turn to migrate, with what it holds meanwhile.
@@ -75,13 +75,13 @@ impl Turn for MigrationTurn<'_> {
             Exclusion::FileLock { path, held } => *held = Some(lock(path.clone()).await),
             Exclusion::PrimaryRole { held, lender } => {
                 if held.is_none() {
-                    *held = Some(self.local.primary_role.lock().await);
+                    *held = Some(self.local.migration_lock.lock().await);
                 }
                 *lender = become_primary(self.local).await;
             }
         }
         // The migration has to see what earlier migrations have committed.
-        wait_until_current(self.local).await;
+        wait_until_ready_for_application(self.local).await;
     }
 
     /// Whether another node has become the primary meanwhile, so that a failed migration has to be repeated. For the loss

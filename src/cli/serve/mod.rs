@@ -94,7 +94,7 @@ async fn serve(args: &Args) -> Result<End, Failure> {
         }
     };
 
-    // Found or join the cluster. From here on, the other containers get answers to their questions.
+    // Found or join the cluster. From here on, the other containers can ask for this one's state, and for a join token.
     let setup = Setup::new(args)?;
     let local = &setup.local;
     let _listening = local.listen()?;
@@ -104,19 +104,11 @@ async fn serve(args: &Args) -> Result<End, Failure> {
     }
     let config = setup.renew_config()?;
 
-    // Start the node. With `--restart`, it is started again after a crash.
+    // Start the node.
     let mut turn = MigrationTurn::new(local, &config);
     let mut monitor = Monitor::new(local, &config, setup.health.clone())?;
     share_output_with(&setup.user);
-    let executable = own_program().map_err(StartError::for_program("the node"))?;
-    let words = [
-        executable.into(),
-        "node".into(),
-        "--restart".into(),
-        "--config".into(),
-        local.target.config.clone().into(),
-    ];
-    let mut node = program("the node", &words, &User::current())?;
+    let mut node = node_program(local)?;
     // The node inherits the file into which the monitor writes the container's problems.
     monitor.problems.give_to(&mut node.command);
     let node = node.start()?;
@@ -127,7 +119,7 @@ async fn serve(args: &Args) -> Result<End, Failure> {
         Application::new(|name: &str, words: &Vec<OsString>| program(name, words, &setup.user));
     let (phase_sender, phase_receiver) = watch::channel(Phase::Preparing);
     let run_application = async {
-        wait_until_current(local).await;
+        wait_until_ready_for_application(local).await;
         // This restarts the application after a failure, and returns `Ok` only when it has exited with 0.
         application::run(&mut application, args, config.engine, &mut turn, &phase_sender).await?;
         Ok(End::Exited { what: "the application", code: 0 })
@@ -150,6 +142,20 @@ async fn serve(args: &Args) -> Result<End, Failure> {
     let signal = if matches!(end, Ok(End::Stopped)) { Signal::TERM } else { Signal::USR1 };
     node.stop(signal, STOP_TIMEOUT).await;
     end
+}
+
+/// Builds the node's process. With `--restart`, the node is started again after a crash.
+fn node_program(local: &LocalMachine) -> Result<Program, StartError> {
+    let executable = own_program().map_err(StartError::for_program("the node"))?;
+    let config_file = local.target.config.clone();
+    let words = [
+        executable.into(),
+        "node".into(),
+        "--restart".into(),
+        "--config".into(),
+        config_file.into(),
+    ];
+    program("the node", &words, &User::current())
 }
 
 /// Builds a child process that runs the command `words` as `user`, in its own process group and without the peers'
@@ -206,10 +212,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until the node has caught up with the cluster, and a majority of the peers has joined. Before that, the
 /// application would show an empty database, or accept writes that only the founding node has.
-async fn wait_until_current(local: &LocalMachine) {
+async fn wait_until_ready_for_application(local: &LocalMachine) {
     let mut progress = StatusLine::default();
     loop {
-        match check_current(local).await {
+        match check_ready_for_application(local).await {
             Ok(()) => return,
             Err(why) => progress.report(&format!("waiting until {why}")),
         }
@@ -217,8 +223,8 @@ async fn wait_until_current(local: &LocalMachine) {
     }
 }
 
-/// Checks the conditions of [`wait_until_current`] once. The error says what has to happen first.
-async fn check_current(local: &LocalMachine) -> Result<(), &'static str> {
+/// Checks the conditions of [`wait_until_ready_for_application`] once. The error says what has to happen first.
+async fn check_ready_for_application(local: &LocalMachine) -> Result<(), &'static str> {
     let status = local.status().await.ok().filter(has_joined);
     let Status { members, .. } = status.ok_or("the node is ready and votes")?;
     let voters = members.iter().filter(|member| member.role != MemberRole::Learner).count();

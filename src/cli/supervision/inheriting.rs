@@ -2,7 +2,7 @@
 //!
 //! Both need work between fork and exec, where no safe Rust can run. So each child begins as the hidden subcommand
 //! `dev-child` ([`run_child`]), which sets the parent-death signal, receives the descriptors on standard input, and
-//! then executes the real command. [`node_program`] and [`unmanaged_command`] build such commands in the parent.
+//! then executes the real command. [`node_program`] and [`own_subcommand`] build such commands in the parent.
 
 use std::ffi::{OsStr, OsString};
 use std::io;

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use super::failure::{damage_lines, with_advice};
 use super::live_mount::LiveMount;
 use super::source::SourceArgs;
-use super::time::{self, OutputFormat, is_valid_at, open_at_text};
+use super::time::{self, OutputFormat, is_valid_at, open_and_read_at};
 use crate::export::NewFile;
 use crate::output::{json, print};
 use crate::{Exit, Failure, mount_path};
@@ -75,7 +75,7 @@ pub struct Args {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode<'a> {
     /// `DESTINATION`: to a path outside the cluster.
-    LocalCopy(&'a Path),
+    VerifiedCopy(&'a Path),
     /// `--in-place`: over the original. Files that were created later are removed.
     InPlace,
     /// `--as`: to an unused path on the mount.
@@ -87,7 +87,7 @@ enum Mode<'a> {
 impl Args {
     fn mode(&self) -> Mode<'_> {
         match (&self.destination, &self.new_name) {
-            (Some(path), _) => Mode::LocalCopy(path),
+            (Some(path), _) => Mode::VerifiedCopy(path),
             (None, Some(path)) => Mode::NewPath(path),
             (None, None) if self.in_place => Mode::InPlace,
             (None, None) => Mode::All,
@@ -113,7 +113,8 @@ fn open_backup(args: &Args) -> Result<(Source, WantedState), Failure> {
             Err(InvalidPosition) => (Some(text), None),
         },
     };
-    let (source, at_ms) = open_at_text(at, &args.source, OutputFormat::from_json_flag(args.json))?;
+    let (source, at_ms) =
+        open_and_read_at(at, &args.source, OutputFormat::from_json_flag(args.json))?;
     Ok((source.for_restore(args.skip_damaged), WantedState { at_ms, position }))
 }
 
@@ -180,7 +181,7 @@ enum Destination {
 
 impl Destination {
     fn open(args: &Args) -> Result<Self, Failure> {
-        let Mode::LocalCopy(path) = args.mode() else {
+        let Mode::VerifiedCopy(path) = args.mode() else {
             return Ok(Self::Mount(Box::new(LiveMount::open(&args.source)?.mount)));
         };
         // This removes a trailing slash.
