@@ -42,6 +42,9 @@ const SAVE_TIMEOUT: Duration = Duration::from_mins(1);
 /// up what it replaces (`force`).
 pub(crate) const REPLACING: Options = Options { force: true, removes: true, is_new: false };
 
+/// The options of a restore to an unused path.
+const COPYING: Options = Options { force: false, removes: false, is_new: true };
+
 /// A message names at most this many paths.
 const NAMED_PATHS_MAX: usize = 3;
 
@@ -92,7 +95,7 @@ fn state_of(moment: &Moment, directory: &str) -> SavedState {
         databases_checksum: databases_checksum(&positions_of(moment, directory)),
         // The tree's position stands for all ordinary files, including those of other applications.
         files_checksum: moment.positions.get(&DatabaseName::tree()).map(Position::to_string),
-        is_code_replaced: false,
+        is_code_replaced: false, // `Deployment` sets this, because it knows both definitions.
     }
 }
 
@@ -104,8 +107,9 @@ fn has_state(moment: &Moment, directory: &str, saved: &SavedState) -> bool {
         |name: &DatabaseName| name.is_tree() || Path::new(name.as_str()).starts_with(directory);
     let is_complete = !moment.missing.iter().any(is_needed);
     // Other applications change the tree too. So a different tree is accepted if this application was stopped from the
-    // save until this moment, because its own files are then the same. Without `until_entry`, the range is empty.
-    let is_during_stop = (saved.entry..saved.until_entry.unwrap_or(0)).contains(&moment.index);
+    // save until this moment, because its own files are then the same.
+    let is_during_stop =
+        saved.until_entry.is_some_and(|until| (saved.entry..until).contains(&moment.index));
     let has_same_files = candidate.files_checksum == saved.files_checksum || is_during_stop;
     is_complete && candidate.databases_checksum == saved.databases_checksum && has_same_files
 }
@@ -196,8 +200,9 @@ pub(crate) fn has_point(cluster: &Cluster<'_>, point: &PointName) -> bool {
     cluster.node.find_backup(lists_point).is_ok_and(|source| source.is_some())
 }
 
-/// A restore normally uses an [`Undo`] to back up the data that it replaces. This one does nothing, because the callers
-/// here have saved those data already. [`REPLACING`] makes the restore go on despite the error below.
+/// A restore normally uses an [`Undo`] to back up the data that it replaces. This one backs up nothing, because the
+/// callers here have saved those data already, or replace none. So it cannot name a point to go back to, and returns an
+/// error, which [`REPLACING`] tells the restore to ignore.
 struct AlreadySaved;
 
 impl Undo for AlreadySaved {
@@ -257,7 +262,7 @@ impl BackedUpDirectory {
     }
 
     /// Backs up the present state of a directory, whose application may be running, and returns that state.
-    pub fn find_present(cluster: &Cluster<'_>, directory: &str) -> Result<Self, Error> {
+    pub fn back_up_present(cluster: &Cluster<'_>, directory: &str) -> Result<Self, Error> {
         let moment = cluster.node.back_up_moment(directory.as_ref())?;
         Self::find_saved(cluster, directory, &state_of(&moment, directory))
     }
@@ -313,11 +318,7 @@ impl BackedUpDirectory {
     /// Restores the state to a new `directory` of the mount, instead of its original one, and verifies the result.
     pub fn copy_to(&mut self, cluster: &Cluster<'_>, directory: &str) -> Result<(), Error> {
         self.contents.move_to(directory.into());
-        restore(
-            cluster,
-            &mut self.prepare(cluster)?,
-            Options { force: false, removes: false, is_new: true },
-        )
+        restore(cluster, &mut self.prepare(cluster)?, COPYING)
     }
 }
 

@@ -65,7 +65,7 @@ impl Source {
             Self::Backup { at_ms } => {
                 let mut backed_up = match at_ms {
                     Some(at_ms) => BackedUpDirectory::find_at(original, directory, *at_ms)?,
-                    None => BackedUpDirectory::find_present(original, directory)?,
+                    None => BackedUpDirectory::back_up_present(original, directory)?,
                 };
                 backed_up.copy_to(original, clone_directory)?;
                 original

@@ -213,11 +213,8 @@ pub fn join_cluster(
     token: &JoinToken,
     servers: &[String],
 ) -> Result<Admission, Failure> {
-    // A trial configuration is checked first, so that mistakes on this machine are found before the token is used up.
-    // The cluster's name and this node's id are not known yet, so it has placeholders for them.
-    let check_config =
-        |engine| setup.build_config("checked", 1, vec![setup.member(1)], engine).map(drop);
-    check_config(setup.engine)?;
+    // Mistakes on this machine are found before the token is used up.
+    setup.check_trial_config(setup.engine)?;
     // A loopback address can only work if the cluster is on this machine too.
     let is_loopback = |address: &str| Reach::for_address(address) == Reach::ThisMachine;
     if is_loopback(&setup.address) && !servers.iter().any(|server| is_loopback(server)) {
@@ -238,26 +235,7 @@ pub fn join_cluster(
         unix_ms: unix_ms(),
         engine: None,
     };
-    // A request without an engine is answered with the cluster's engine. If this machine can run that engine, it repeats
-    // the request with it, and is admitted.
-    let admission = loop {
-        match block_on(ask_all(servers, token, &request))? {
-            Decision::Admitted(admission) => break admission,
-            Decision::Engine(engine) => {
-                let wanted = request.engine.or(setup.engine);
-                if let Some(wanted) = wanted
-                    && wanted != engine
-                {
-                    let why = format!(
-                        "the cluster has engine: {engine}, and this machine is to have engine: {wanted}; nothing was changed"
-                    );
-                    return Err(Failure::new(Exit::Config, why));
-                }
-                check_config(Some(engine))?;
-                request.engine = Some(engine);
-            }
-        }
-    };
+    let admission = negotiate_admission(setup, token, servers, &mut request)?;
     // Write the configuration and the certificates, and mark the data directory as this node's.
     let members = admission.members.iter().map(|member| Member {
         id: member.id.0,
@@ -299,6 +277,33 @@ pub fn join_cluster(
         ));
     }
     Ok(*admission)
+}
+
+/// Sends the request until a member admits this machine. A request without an engine is answered with the cluster's
+/// engine. If this machine can run that one, it goes into `request`, which is sent again.
+fn negotiate_admission(
+    setup: &NodeSetup,
+    token: &JoinToken,
+    servers: &[String],
+    request: &mut JoinRequest,
+) -> Result<Box<Admission>, Failure> {
+    loop {
+        let engine = match block_on(ask_all(servers, token, request))? {
+            Decision::Admitted(admission) => return Ok(admission),
+            Decision::Engine(engine) => engine,
+        };
+        // The engine has to match an earlier answer, or else `--engine`.
+        if let Some(wanted) = request.engine.or(setup.engine)
+            && wanted != engine
+        {
+            let why = format!(
+                "the cluster has engine: {engine}, and this machine is to have engine: {wanted}; nothing was changed"
+            );
+            return Err(Failure::new(Exit::Config, why));
+        }
+        setup.check_trial_config(Some(engine))?;
+        request.engine = Some(engine);
+    }
 }
 
 /// Parses a join token, or reads it from standard input if `text` is `-`.
@@ -379,6 +384,12 @@ async fn ask_all(
     Err(last)
 }
 
+/// Returns `settings` with the cluster, the node and the members of `identity`.
+fn with_identity(settings: Config, identity: Config) -> Config {
+    let Config { cluster, node, members, .. } = identity;
+    Config { cluster, node, members, bootstrap: false, ..settings }
+}
+
 impl NodeSetup {
     /// Returns a set-up whose configuration begins with `settings`, for callers without a command line. A new cluster
     /// gets the engine of `settings`, and a node that joins gets that of its cluster.
@@ -401,6 +412,11 @@ impl NodeSetup {
         Member { id, name: self.name.clone(), address: self.address.clone() }
     }
 
+    /// Checks the configuration that a join would write, with placeholders for the cluster's name and this node's id.
+    fn check_trial_config(&self, engine: Option<EngineKind>) -> Result<(), Failure> {
+        self.build_config("checked", 1, vec![self.member(1)], engine).map(drop)
+    }
+
     /// Builds and checks the configuration to write. With `--replace`, it keeps the settings of the present one. `engine`
     /// overrides the engine of the settings, if it is given.
     fn build_config(
@@ -418,22 +434,14 @@ impl NodeSetup {
             return Err(Failure::new(Exit::Usage, why));
         }
         let mut config = Config::new(cluster, id, members);
-        // Replaces the node's identity in `other` with that of the first argument.
-        let with_settings_of = |Config { cluster, node, members, .. }, other| Config {
-            cluster,
-            node,
-            members,
-            bootstrap: false,
-            ..other
-        };
         if self.config.exists() {
             if !self.replace {
                 return Err(Failure::new(Exit::CannotCreate, self.already_set_up_message()));
             }
-            config = with_settings_of(config, load_own_config(&self.config)?);
+            config = with_identity(load_own_config(&self.config)?, config);
         } else {
             if let Some(settings) = &self.settings {
-                config = with_settings_of(config, Config::clone(settings));
+                config = with_identity(Config::clone(settings), config);
             }
             // A new configuration listens on the port of `--address`, and has its certificates in `tls/` beside it.
             if let Some((_, port)) = self.address.rsplit_once(':')

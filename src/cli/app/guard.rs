@@ -42,7 +42,8 @@ pub struct GuardArgs {
 /// The arguments of `app cover`.
 #[derive(Debug, clap::Args)]
 pub struct CoverArgs {
-    /// Remove the covers of systemd services instead, until this command runs again without --lift.
+    // This removes the covers of systemd services, until the command runs again without `--lift`.
+    /// Uncover those of services instead, until the next time.
     #[arg(long)]
     lift: bool,
 }

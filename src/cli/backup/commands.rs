@@ -5,7 +5,7 @@
 //! the cluster is lost. A *drill* is a test restore whose copies are discarded. *Blocks* are the pieces of large files,
 //! which are stored apart from the databases.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -24,7 +24,7 @@ use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{BackupRequest, BackupStatus, Naming, PointName, Status};
 use litefs_py_config::parse_duration;
 use litefs_py_files::TreeCopy;
-use litefs_py_restore::private_directory;
+use litefs_py_restore::{Source, private_directory};
 
 /// The arguments of `litefs-py backup`.
 #[derive(Debug, clap::Args)]
@@ -178,6 +178,34 @@ fn check_complete(status: &Status) -> Result<(), Failure> {
     Err(Failure::new(Exit::Data, format!("the backup lacks {lacking}, because {why}")))
 }
 
+/// Restores all databases and reads all blocks of one target. Returns the findings, and their summary for the user.
+fn drill_target(source: &Source, url: &str, scratch: &Path) -> (DrillFindings, String) {
+    let Source { target, catalog, .. } = source;
+    // `used_blocks` lists the blocks from the restored database of the ordinary files.
+    let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: true };
+    let only_databases = None;
+    // Unlike a node, this command has no live copies to compare the databases with.
+    let no_live_position = &|_: &DatabaseName| None;
+    let findings = while_showing(format!("restoring everything from {url}"), || {
+        litefs_py_backup::drill(target, catalog, only_databases, scratch, no_live_position, blocks)
+    });
+    let (intact, total) = (findings.proven, catalog.live().count());
+    (findings, format!("{intact} of {total} databases were restored and are intact"))
+}
+
+/// Combines the findings of all targets into those of the worst case.
+fn worst_findings(targets: &[TargetDrillReport]) -> DrillFindings {
+    let each = || targets.iter().map(|target| &target.findings);
+    DrillFindings {
+        // The command has asked for all databases, and not for a sample.
+        is_of_all: true,
+        proven: each().map(|findings| findings.proven).min().unwrap_or_default(),
+        failure: each().find_map(|findings| findings.failure.clone()),
+        damaged: each().flat_map(|findings| findings.damaged.clone()).collect(),
+        ..DrillFindings::default()
+    }
+}
+
 /// Does a test restore from each target, and prints the findings. Fails if any target is damaged or cannot be read.
 fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     let urls = args.urls()?;
@@ -186,29 +214,7 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
     let mut failures = Vec::new();
     for url in &urls {
         let (findings, summary) = match args.open_url(url) {
-            Ok(source) => {
-                let target = &source.target;
-                let catalog = &source.catalog;
-                // Read every block. `used_blocks` lists them from the restored database of the ordinary files.
-                let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: true };
-                // Restore all databases. Unlike a node, this command has no live copies to compare them with.
-                let only_databases = None;
-                let no_live_position = &|_: &DatabaseName| None;
-                let findings = while_showing(format!("restoring everything from {url}"), || {
-                    litefs_py_backup::drill(
-                        target,
-                        catalog,
-                        only_databases,
-                        &scratch,
-                        no_live_position,
-                        blocks,
-                    )
-                });
-                let all = source.catalog.live().count();
-                let summary =
-                    format!("{} of {all} databases were restored and are intact", findings.proven);
-                (findings, summary)
-            }
+            Ok(source) => drill_target(&source, url, &scratch),
             // With several targets, an unreadable one is only a finding, so that the others are still tested.
             Err(failure) if urls.len() == 1 => return Err(failure),
             Err(Failure { message, .. }) => (
@@ -223,17 +229,7 @@ fn drill(args: &SourceArgs, as_json: bool) -> Result<(), Failure> {
         targets.push(TargetDrillReport { url: url.clone(), findings });
     }
     if as_json {
-        let all = || targets.iter().map(|target| &target.findings);
-        // The combined findings are those of the worst case. `is_of_all` says that no database was left out, and `proven`
-        // counts those that were intact.
-        let together = DrillFindings {
-            is_of_all: true,
-            proven: all().map(|findings| findings.proven).min().unwrap_or_default(),
-            failure: failures.first().cloned(),
-            damaged: all().flat_map(|findings| findings.damaged.clone()).collect(),
-            ..DrillFindings::default()
-        };
-        print(&json(&DrillReport { together, targets })?)?;
+        print(&json(&DrillReport { together: worst_findings(&targets), targets })?)?;
     }
     if failures.is_empty() { Ok(()) } else { Err(Failure::new(Exit::Data, failures.join("\n"))) }
 }

@@ -1,24 +1,18 @@
 //! The steps of `litefs-py upgrade`, which upgrades this machine's system while the other machines keep serving.
 //!
-//! The command may be started on all machines at once, so they take turns. A machine claims its turn by writing an
-//! [`UpgradeClaim`] into its node's data directory. The node reports that claim in the *stop check*, the cluster's
-//! answer to whether it can do without a member now. [`Machine::upgrade`] then takes these steps:
+//! The command may be started on all machines at once, so they take turns. During its turn, a machine keeps an
+//! [`UpgradeClaim`] in its node's data directory, which the others see. [`Machine::upgrade`] takes these steps:
 //!
-//! 1. It waits for its turn, as [`next_step`] decides.
+//! 1. It waits for its [`turn`], and until the cluster can do without it (the *stop check*).
 //! 2. It *drains* the machine, which moves the applications and the leadership to other machines.
-//! 3. It runs the upgrade command, and reboots if that was asked for.
+//! 3. It runs the upgrade command, and reboots if that was asked for. The claim's stage is `Running`, and then `Rebooting`.
 //! 4. It waits until the machine serves again, and removes the claim. After a reboot, a systemd service does this step.
 //!
 //! A failure leaves the claim in place with the stage `Failed`, so that a bad upgrade does not spread to the other
 //! machines.
-//!
-//! # Rules
-//!
-//! - **Claim first, then ask.** A machine is upgraded only after it has stored its claim, and every other member has then
-//!   answered that it has no claim. It keeps the claim until it serves again, also through a reboot. Without this, two
-//!   machines that ask `can-stop` at the same time both get a yes, and reboot together.
 
-use std::collections::BTreeMap;
+mod turn;
+
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -231,10 +225,8 @@ impl Machine {
             if !reboots {
                 return self.finish(&claim, "is upgraded");
             }
-            // Another machine may have failed while the command ran, so the stop check is repeated if the cluster may rely
-            // on this node. That is so if the node is ready now. It is also so if the node was not broken before the
-            // command and still responds, because it may then be unready only through that other failure.
-            if self.is_ready() || (!was_broken && self.is_responsive()) {
+            // Another machine may have failed while the command ran.
+            if self.cluster_may_rely_on_node(was_broken) {
                 self.wait_until_stop_is_safe()?;
             }
             self.store_claim(&claim, UpgradeStage::Rebooting)?;
@@ -244,81 +236,18 @@ impl Machine {
         })
     }
 
-    /// Waits until it is this machine's turn, and returns the stored claim.
-    fn wait_for_turn(&self) -> Result<UpgradeClaim, Failure> {
-        let mut poller = self.poller();
-        // The claim that this machine has stored, if any.
-        let mut claim = None;
-        // The machines that were last seen in their turns.
-        let mut upgrading = BTreeMap::new();
-        loop {
-            let step = match Attempt::from_result(self.check_stop())? {
-                Attempt::TryLater(why) => TurnStep::Wait { keeps_claim: false, why },
-                Attempt::Done(check) => {
-                    let step = next_step(&self.name, &check);
-                    let mut upgrading_now = check.upgrades;
-                    upgrading_now.retain(|_, stage| *stage != UpgradeStage::Asking);
-                    if upgrading_now.keys().any(|machine| !upgrading.contains_key(machine)) {
-                        // Another machine has begun its turn. The timeout starts over, because it applies to each turn.
-                        upgrading = upgrading_now;
-                        poller.began = Instant::now();
-                    }
-                    step
-                }
-            };
-            match step {
-                TurnStep::Go => match claim {
-                    Some(claim) => return Ok(claim),
-                    // The node reports a claim that this run has not stored. It is replaced, and checked again.
-                    None => claim = Some(self.claim_turn()?),
-                },
-                // The claim is stored, but the node does not report it.
-                TurnStep::Claim if claim.is_some() => {
-                    let why = "the running node is older than this command; restart it first";
-                    return Err(Failure::new(Exit::Unavailable, why));
-                }
-                TurnStep::Claim => claim = Some(self.claim_turn()?),
-                TurnStep::Wait { keeps_claim, why } => {
-                    if !keeps_claim && claim.is_some() {
-                        claim = None;
-                        self.remove_claim()?;
-                    }
-                    poller.wait(why)?;
-                }
-                TurnStep::GiveUp(why) => {
-                    return Err(Failure::new(
-                        Exit::Unavailable,
-                        format!("{} is not upgraded: {why}", self.name),
-                    ));
-                }
-            }
-        }
-    }
-
-    /// Stores and returns a claim with the stage `Asking`. The claim also records the state that [`Self::finish`] has to
-    /// find again: which applications can run on this machine, and whether it is drained.
-    fn claim_turn(&self) -> Result<UpgradeClaim, Failure> {
-        let status = self.target.send_blocking(&GetStatus {})?;
-        // An application can run on the machines on which its *guard*, the supervising process, is up.
-        let applications = status
-            .applications
-            .into_iter()
-            .filter(|application| application.guards.contains(&self.name))
-            .map(|application| application.name)
-            .collect();
-        let was_drained = status.drained.contains(&self.name);
-        let claim = UpgradeClaim { stage: UpgradeStage::Asking, applications, was_drained };
-        self.store_claim(&claim, UpgradeStage::Asking)?;
-        Ok(claim)
+    /// Whether a reboot needs another stop check. `was_broken` says that the node was unready before the upgrade.
+    fn cluster_may_rely_on_node(&self, was_broken: bool) -> bool {
+        // A node that worked before, and still responds, may be unready only because another machine has failed.
+        self.is_ready() || (!was_broken && self.is_responsive())
     }
 
     /// Drains this machine, and returns when its applications run elsewhere. If that fails, the machine is undrained,
     /// so that they can come back, unless an operator had drained it before.
     fn drain(&self, claim: &UpgradeClaim) -> Result<(), Failure> {
-        // If the cluster replicates with LiteFS instead of the built-in engine, it has no applications, and a node that
-        // stops hands over the leadership by itself.
-        let is_built_in_engine = self.target.running_config()?.has_files();
-        if !is_built_in_engine {
+        // A cluster without replicated files runs on LiteFS. It has no applications, and a node that stops hands over
+        // the leadership by itself.
+        if !self.target.running_config()?.has_files() {
             return Ok(());
         }
         let list_applications = || self.target.send_blocking(&ListApplications {});
@@ -395,81 +324,5 @@ impl Machine {
         })?;
         self.remove_claim()?;
         print(&format!("{} {outcome}, and serves again\n", self.name))
-    }
-}
-
-/// What a machine that wants its turn does after a stop check.
-#[derive(Debug, PartialEq, Eq)]
-pub enum TurnStep {
-    /// It is this machine's turn.
-    Go,
-    /// Nobody is in the way. The machine stores its claim, and checks again.
-    Claim,
-    /// The machine checks again later. Unless `keeps_claim`, it withdraws its claim meanwhile, so that another can go
-    /// first.
-    Wait { keeps_claim: bool, why: String },
-    /// Waiting cannot help, for this reason.
-    GiveUp(String),
-}
-
-/// Decides what the machine `name` does next. `check` has to be newer than the last change of this machine's claim.
-pub fn next_step(name: &str, check: &StopCheck) -> TurnStep {
-    let mut other_claims = check.upgrades.clone();
-    let has_claimed = other_claims.remove(name).is_some();
-    // `unknown` lists the members that have not answered. Each may have a claim, and may be rebooting right now.
-    let silent = check.unknown.iter().map(|other| format!("{other} does not answer"));
-    let why = if check.can_stop {
-        silent.collect::<Vec<_>>().join("; ")
-    } else {
-        check.reasons.join("; ")
-    };
-    if check.needs_more_members {
-        TurnStep::GiveUp(
-            "the cluster has fewer than three members, so it cannot serve meanwhile".to_owned(),
-        )
-    } else if let Some((other, stage)) =
-        other_claims.iter().find(|(_, stage)| **stage == UpgradeStage::Failed)
-    {
-        TurnStep::GiveUp(stage.describe(other))
-    } else if !check.can_stop || !check.unknown.is_empty() || !other_claims.is_empty() {
-        cov_mark::hit!(upgrade_waits_for_the_others);
-        // Of machines that ask at the same time, only the one whose name sorts first keeps its claim. So this machine
-        // keeps its claim if all other claimants are going to withdraw theirs.
-        let will_withdraw =
-            |(other, stage): (&String, _)| stage == &UpgradeStage::Asking && other.as_str() > name;
-        let keeps_claim = !other_claims.is_empty() && other_claims.iter().all(will_withdraw);
-        TurnStep::Wait { keeps_claim, why }
-    } else if has_claimed {
-        TurnStep::Go
-    } else {
-        TurnStep::Claim
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use UpgradeStage::{Asking, Failed, Rebooting};
-
-    fn step_of_n2(claims: &[(&str, UpgradeStage)], unknown: &[&str]) -> TurnStep {
-        let upgrades = claims.iter().map(|(name, stage)| ((*name).to_owned(), *stage)).collect();
-        let unknown = unknown.iter().map(|name| (*name).to_owned()).collect();
-        next_step("n2", &StopCheck { can_stop: true, upgrades, unknown, ..StopCheck::default() })
-    }
-
-    #[test]
-    fn a_machine_goes_only_when_all_have_answered_after_its_claim() {
-        cov_mark::check!(upgrade_waits_for_the_others);
-        let keeps = |next| match next {
-            TurnStep::Wait { keeps_claim, .. } => keeps_claim,
-            other => panic!("{other:?}"),
-        };
-        assert_eq!(step_of_n2(&[], &[]), TurnStep::Claim);
-        assert_eq!(step_of_n2(&[("n2", Asking)], &[]), TurnStep::Go);
-        assert!(!keeps(step_of_n2(&[("n2", Asking)], &["n5"])), "n5 may be rebooting");
-        assert!(!keeps(step_of_n2(&[("n1", Asking), ("n2", Asking)], &[])));
-        assert!(keeps(step_of_n2(&[("n2", Asking), ("n3", Asking)], &[])));
-        assert!(!keeps(step_of_n2(&[("n2", Asking), ("n3", Rebooting)], &[])));
-        assert!(matches!(step_of_n2(&[("n3", Failed)], &[]), TurnStep::GiveUp(_)));
     }
 }

@@ -1,41 +1,16 @@
-//! Reads the value of `--at`, which says to which state a restore, a rollback or a listing goes back.
+//! Parses a time as people write it, such as `10 minutes ago`, `22:30` or the output of `date`.
 //!
-//! The value is the name of a restore point, `entry:NUMBER` for an entry of the Raft log, or a time in one of the forms
-//! that people write ([`HELP`]). Each is resolved to milliseconds since 1970, the unit of all `ms` values here. Names
-//! and entries are looked up in the backup, and so also decide which of its targets (buckets or directories) is read.
-//!
-//! The entry points differ in who opens the backup:
-//!
-//! - [`open_and_read_at`] opens the target that has the state.
-//! - [`read_at`] uses a target that the caller has opened, and takes no `entry:NUMBER`.
-//! - [`read_at_for_node`] opens a target only if the text needs one.
-//!
-//! A wrong guess would restore the wrong data. So the commands print how they have understood a time. A date without a
-//! zone could be UTC or local time, so the user is asked which, and without a terminal it is refused. [`parse`] has the
-//! grammar, and [`Zone`] the rules of the local time zone.
-
-use std::io::IsTerminal;
+//! [`parse`] tries the fixed forms, and then sorts the words into [`DateParts`]. [`Zone`] has the rules of the local time
+//! zone. All `ms` values are milliseconds, and those of an instant count from 1970.
 
 use jiff::tz::{Offset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
 
-use super::source::SourceArgs;
-use crate::output::{eprint_line, print, utc};
-use crate::target::Target;
-use crate::{Exit, Failure};
-use litefs_py_backup::Moment;
-use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::date::{
-    civil_time_at, millis_of, parse_offset, parse_utc, unix_ms_of, with_offset,
-};
-use litefs_py_base::engine::PointName;
+use super::CLOCK_SKEW_MS;
+use litefs_py_base::date::{civil_time_at, millis_of, parse_offset, parse_utc, unix_ms_of};
 use litefs_py_config::parse_duration;
-use litefs_py_restore::Source;
 
 const DAY_MS: i64 = 86_400_000;
-
-/// A time may come from the clock of another machine, which may be ahead by this much.
-const CLOCK_SKEW_MS: i64 = 10_000;
 
 const MONTHS: [&str; 12] = [
     "january",
@@ -54,187 +29,17 @@ const MONTHS: [&str; 12] = [
 const WEEKDAYS: [&str; 7] =
     ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
 
-/// The help text of `--at`.
-pub const HELP: &str = "Use the state at this time: '10 minutes ago', 1h, 22:30, '2026-11-29 22:30 +01:00', @SECONDS, or \
-    the output of date, the name of a restore point, or entry:NUMBER as a restore prints it. A time alone is local time. A date needs a zone, unless local \
-    time is UTC";
-
 /// The time that a text stands for.
 #[derive(Debug, PartialEq, Eq)]
-struct ParsedTime {
-    ms: i64,
+pub struct ParsedTime {
+    pub ms: i64,
     /// For a date without a zone, `ms` reads it as UTC, and this field as local time. It is `None` if there is only one
     /// reading.
-    local_ms: Option<i64>,
-}
-
-/// The format in which a command prints. With JSON, nothing else may go to standard output, and nobody is asked.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OutputFormat {
-    Text,
-    Json,
-}
-
-impl OutputFormat {
-    pub fn from_json_flag(is_json: bool) -> Self {
-        if is_json { Self::Json } else { Self::Text }
-    }
-}
-
-/// Reads a time or the name of a restore point. Returns milliseconds since 1970, and prints how the text was read unless
-/// the output is JSON.
-pub fn read_at(text: &str, source: &Source, output: OutputFormat) -> Result<i64, Failure> {
-    let Some(state) = source.catalog.named(text.trim()) else { return read_time(text, output) };
-    if output == OutputFormat::Text {
-        print(&format!(
-            "--at {text:?} is the restore point of {}\n",
-            format_both_zones(state.time_ms, &Zone::local())
-        ))?;
-    }
-    // The cluster had the named state from `time_ms` to `until_ms`, and each time in that range restores it.
-    Ok(state.until_ms)
-}
-
-/// Opens the backup for the value of `--at`. Returns the target that has the named state, and the state's time there.
-/// Without a value, it returns the first readable target and `None`, which means the newest state.
-pub fn open_and_read_at(
-    text: Option<&str>,
-    args: &SourceArgs,
-    output: OutputFormat,
-) -> Result<(Source, Option<i64>), Failure> {
-    let Some(text) = text else { return Ok((args.open()?, None)) };
-    open_and_resolve(text, args, output).map(|(source, at_ms)| (source, Some(at_ms)))
-}
-
-/// Resolves an entry, a name or a time to the target that has that state, and to its time there.
-fn open_and_resolve(
-    text: &str,
-    args: &SourceArgs,
-    output: OutputFormat,
-) -> Result<(Source, i64), Failure> {
-    // An entry: find a target that has a restore point (a `Moment`) at exactly that entry. The closure leaves the time of
-    // that restore point in `time_ms`.
-    if let Some(entry) = entry_in(text) {
-        let mut time_ms = None;
-        let source = args.open_matching(|source| {
-            let moments = Moment::near_entry(&source.target, &source.catalog, entry)?;
-            time_ms =
-                moments.iter().find(|moment| moment.index == entry).map(|moment| moment.time_ms);
-            Ok(time_ms.is_some())
-        })?;
-        let why = format!(
-            "no target of the backup has the state of entry {entry} of the log; name a time"
-        );
-        return source.zip(time_ms).ok_or_else(|| Failure::new(Exit::NoInput, why));
-    }
-    // A name: use the target that has it.
-    let source = match open_with_named_point(text, args) {
-        Some(source) => source,
-        None => args.open()?,
-    };
-    let at_ms = read_at(text, &source, output)?;
-    if source.catalog.named(text.trim()).is_some() {
-        return Ok((source, at_ms));
-    }
-    // A time: prefer a target that has a restore point at exactly that time, because the user has probably copied it
-    // from there.
-    Ok((args.open_for_time(source, at_ms), at_ms))
-}
-
-/// Returns the number in `entry:NUMBER`.
-fn entry_in(text: &str) -> Option<u64> {
-    text.trim().strip_prefix("entry:")?.parse().ok()
-}
-
-/// Opens the first target that has a restore point of this name.
-fn open_with_named_point(text: &str, args: &SourceArgs) -> Option<Source> {
-    let name = PointName::try_from(text.trim().to_owned()).ok()?;
-    args.open_matching(|source| Ok(source.catalog.named(name.as_str()).is_some())).ok()?
-}
-
-/// Returns whether `--at` could read this text.
-pub fn is_valid_at(text: &str, args: &SourceArgs) -> bool {
-    entry_in(text).is_some()
-        || parse(text, &Zone::local(), signed_unix_ms()).is_some()
-        || open_with_named_point(text, args).is_some()
-}
-
-/// Like [`open_and_read_at`], for a command that also works without a backup. It opens one only for a name or an entry.
-pub fn read_at_for_node(text: &str, node: &Target) -> Result<i64, Failure> {
-    if PointName::try_from(text.to_owned()).is_err() && entry_in(text).is_none() {
-        return read_time(text, OutputFormat::Text);
-    }
-    let source_args = SourceArgs::for_node(node.clone());
-    let (_source, at_ms) = open_and_resolve(text, &source_args, OutputFormat::Text)?;
-    Ok(at_ms)
-}
-
-/// Reads a time, and prints how it was understood. Fails if it is invalid, in the future, or ambiguous with nobody to
-/// ask.
-fn read_time(text: &str, output: OutputFormat) -> Result<i64, Failure> {
-    let zone = Zone::local();
-    let now_ms = signed_unix_ms();
-    let ParsedTime { mut ms, local_ms } = parse(text, &zone, now_ms).ok_or_else(|| {
-        let forms = "write '10 minutes ago', 22:30, '2026-11-29 22:30 +01:00' or @SECONDS";
-        Failure::new(
-            Exit::Usage,
-            format!("{text:?} is not a time, nor the name of a restore point: {forms}"),
-        )
-    })?;
-    let can_ask = output == OutputFormat::Text
-        && std::io::stdin().is_terminal()
-        && std::io::stderr().is_terminal();
-    match local_ms {
-        Some(local_ms) if can_ask => ms = ask_for_zone(text, [ms, local_ms], &zone)?,
-        Some(local_ms) => {
-            let forms = format!(
-                "'{}' for local time, or '{}' for UTC",
-                format_local(local_ms, &zone),
-                utc(ms)
-            );
-            return Err(Failure::new(Exit::Usage, format!("{text:?} has no zone: write {forms}")));
-        }
-        None => {}
-    }
-    let understood = format!("{text:?} is {}", format_both_zones(ms, &zone));
-    if ms > now_ms + CLOCK_SKEW_MS {
-        return Err(Failure::new(Exit::Usage, format!("{understood}, which is in the future")));
-    }
-    if output == OutputFormat::Text {
-        print(&format!("--at {understood}\n"))?;
-    }
-    Ok(ms)
-}
-
-/// Asks the user whether a date is meant as UTC (the first reading) or as local time (the second).
-fn ask_for_zone(text: &str, readings: [i64; 2], zone: &Zone) -> Result<i64, Failure> {
-    let [as_utc, as_local] = readings.map(|ms| format_both_zones(ms, zone));
-    eprint_line(&format!(
-        "{text:?} has no zone. Is it\n  1: UTC, {as_utc}\n  2: local time, {as_local}\nType 1 or 2:"
-    ));
-    match std::io::stdin().lines().next().and_then(Result::ok).as_deref().map(str::trim) {
-        Some("1") => Ok(readings[0]),
-        Some("2") => Ok(readings[1]),
-        _ => Err(Failure::new(Exit::Usage, "nothing was changed; write the time with its zone")),
-    }
-}
-
-/// Formats a time in the local zone, with its offset.
-fn format_local(ms: i64, zone: &Zone) -> String {
-    with_offset(ms, zone.offset_at(ms))
-}
-
-/// Formats a time in UTC, followed by the local time if that differs.
-fn format_both_zones(ms: i64, zone: &Zone) -> String {
-    if zone.offset_at(ms) == Offset::UTC {
-        utc(ms)
-    } else {
-        format!("{} ({})", utc(ms), format_local(ms, zone))
-    }
+    pub local_ms: Option<i64>,
 }
 
 /// Parses `now`, `@SECONDS`, a duration before now, an ISO 8601 date, or the free forms of [`DateParts`], in that order.
-fn parse(text: &str, zone: &Zone, now_ms: i64) -> Option<ParsedTime> {
+pub fn parse(text: &str, zone: &Zone, now_ms: i64) -> Option<ParsedTime> {
     let text = text.trim().to_lowercase();
     let unambiguous = |ms| Some(ParsedTime { ms, local_ms: None });
     let duration_ms = |text: &str| i64::try_from(parse_duration(text).ok()?.as_millis()).ok();
@@ -432,6 +237,7 @@ mod tests {
     use jiff::tz::offset;
 
     use super::*;
+    use crate::output::utc;
 
     const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
     const NEW_YORK: &str = "EST5EDT,M3.2.0,M11.1.0";
