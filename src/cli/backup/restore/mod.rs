@@ -219,9 +219,13 @@ fn restore(
     wanted: WantedState,
 ) -> Result<(), Error> {
     let WantedState { at_ms, position } = wanted;
-    // Looking up a database's owner can mean downloading a large tree of files, so it is skipped for a local copy, and if
-    // the original database is still on the mount.
-    let needs_owner = matches!(destination, Destination::Mount(mount) if !mount.databases.contains_key(requested_path));
+    // Looking up a database's owner can mean downloading a large tree of files, so it is required only for a database
+    // that the restore creates on the mount. One that is replaced keeps its owner.
+    let needs_owner = match (destination, args.mode()) {
+        (Destination::Local { .. }, _) => false,
+        (Destination::Mount(_), Mode::NewPath(_)) => true,
+        (Destination::Mount(mount), _) => !mount.databases.contains_key(requested_path),
+    };
     let owner = if needs_owner { Owner::Needed } else { Owner::NotNeeded };
     let mut contents = find(source, workspace, requested_path, at_ms, position, owner)?;
     // This warns if the backup has no common state of all databases for that time.
