@@ -79,6 +79,8 @@ struct DateParts<'a> {
     year: Option<&'a str>,
     month: Option<usize>,
     day: Option<&'a str>,
+    /// A weekday is accepted only beside a date, which decides.
+    has_weekday: bool,
     /// `Some(true)` for "yesterday", and `Some(false)` for "today".
     is_yesterday: Option<bool>,
     time: Option<&'a str>,
@@ -94,8 +96,9 @@ impl<'a> DateParts<'a> {
         for word in text.split([' ', ',']).filter(|word| !word.is_empty()) {
             let abbreviates = |name: &&str| word.len() >= 3 && name.starts_with(word);
             let is_number = word.bytes().all(|byte| byte.is_ascii_digit());
-            // Each branch stores the word, and says whether its field was set already. A weekday is ignored.
+            // Each branch stores the word, and says whether its field was set already.
             let is_repeated = if WEEKDAYS.iter().any(abbreviates) {
+                parts.has_weekday = true;
                 false
             } else if let Some(month) = MONTHS.iter().position(abbreviates) {
                 parts.month.replace(month + 1).is_some()
@@ -138,7 +141,9 @@ impl<'a> DateParts<'a> {
         let date = match (self.date, self.year, self.month, self.day, self.is_yesterday) {
             (Some(date), None, None, None, None) => date.to_owned(),
             (None, Some(year), Some(month), Some(day), None) => format!("{year}-{month}-{day}"),
-            (None, None, None, None, _) => return self.to_time_without_date(zone, now_ms),
+            (None, None, None, None, _) if !self.has_weekday => {
+                return self.to_time_without_date(zone, now_ms);
+            }
             _ => return None,
         };
         let ms = parse_utc(&date)? + self.time_of_day_ms()?;
@@ -295,6 +300,7 @@ mod tests {
             "@",
             "9999w",
             "monday",
+            "monday 10:00",
             "today",
         ] {
             assert_eq!(read(text), None, "{text}");
