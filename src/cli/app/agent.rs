@@ -83,7 +83,7 @@ struct Worker {
 
 /// Runs the agent until the process is terminated.
 pub fn run(Args { target }: &Args) -> Result<(), Failure> {
-    // A `Cluster` is the context for one application. Only the node's settings are needed here, so the name is empty.
+    // An `AppContext` belongs to one application. Only the node's settings are needed here, so the name is empty.
     let cluster = local_node::open_as_root(target, "")?;
     logging::init(&cluster.config.log)?;
     let failed = |error| Failure::new(Exit::OsError, format!("cannot start the agent: {error}"));
@@ -209,7 +209,7 @@ impl Agent {
     /// cluster has undone the addition, the original is started again. If the addition has succeeded, the plan is removed.
     fn finish_interrupted_additions(&self) -> Result<(), Failure> {
         for name in StoredUndoPlan::applications(&self.installations) {
-            original::settle_earlier(&local_node::open_as_root(&self.target, &name)?)?;
+            original::finish_interrupted_addition(&local_node::open_as_root(&self.target, &name)?)?;
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //!
 //! Both need work between fork and exec, where no safe Rust can run. So each child begins as the hidden subcommand
 //! `dev-child` ([`run_child`]), which sets the parent-death signal, receives the descriptors on standard input, and
-//! then executes the real command. [`node_program`] and [`unmanaged_command`] build such commands in the parent.
+//! then executes the real command. [`node_program`] and [`own_subcommand`] build such commands in the parent.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -59,6 +59,7 @@ pub fn node_program(config: &Path, fd_store: &FdStore) -> Result<Program, StartE
 }
 
 /// Builds a subcommand of this program that dies with this process, and does not inherit its connection to systemd.
+// RENAME unmanaged_command -> own_subcommand
 pub fn unmanaged_command(arguments: &[&OsStr]) -> io::Result<Command> {
     command_with(&[&[own_program()?.as_os_str()], arguments].concat(), None)
 }
