@@ -9,7 +9,7 @@
 //!
 //! The file consists of 32-bit words, in regions of 32 KiB. Each value is double-buffered: a write goes to the older of
 //! its two buffers, so that the other one is always complete. A buffer begins with an *item*, which is a sequence
-//! number, a length, a checksum and the bytes. A reader takes the valid item with the higher sequence number.
+//! number, a length, a checksum and the bytes. A reader takes the valid item with the later sequence number.
 //!
 //! Region 0 has the six buffers, two for each value. Only [`RestartValue::Users`], the *users*, can outgrow its buffers.
 //! Its buffer 0 then continues in the regions 1, 3, 5 and so on, and its buffer 1 in the regions 2, 4, 6.
@@ -123,8 +123,6 @@ pub struct RestartFile {
 /// The mapping, and what the next write has to know.
 struct Writer {
     view: ShmView,
-    /// The sequence number of the last value that was written. 0 marks a buffer that was never written.
-    last_sequence: u32,
     /// Where the next change of the users can go. It is `None` if they have to be written whole first.
     room: Option<Room>,
 }
@@ -148,11 +146,7 @@ impl RestartFile {
 
     fn new(shm: Shm) -> io::Result<Self> {
         let view = shm.view()?;
-        let all = [RestartValue::Progress, RestartValue::Proposal, RestartValue::Users];
-        let sequences =
-            all.iter().flat_map(|value| [0, 1].map(|buffer| sequence_in(&view, *value, buffer)));
-        let last_sequence = sequences.max().unwrap_or(0);
-        Ok(Self { shm, writer: Mutex::new(Writer { view, last_sequence, room: None }) })
+        Ok(Self { shm, writer: Mutex::new(Writer { view, room: None }) })
     }
 
     pub fn path(&self) -> &Path {
@@ -168,12 +162,11 @@ impl RestartFile {
         if value == RestartValue::Users {
             writer.room = None;
         }
-        let is_first_newer =
-            sequence_in(&writer.view, value, 0) > sequence_in(&writer.view, value, 1);
-        let older = usize::from(is_first_newer);
-        writer.last_sequence = writer.last_sequence.wrapping_add(1).max(1);
+        let [first, second] = [0, 1].map(|buffer| sequence_in(&writer.view, value, buffer));
+        let (older, last_sequence) = if is_newer(first, second) { (1, first) } else { (0, second) };
+        let sequence = last_sequence.wrapping_add(1).max(1);
         let address = Address { value, buffer: older, start: 0 };
-        let end = self.store(&mut writer.view, address, writer.last_sequence, bytes)?;
+        let end = self.store(&mut writer.view, address, sequence, bytes)?;
         // Empty users mean that no application has the database open. No change is appended to those.
         if value == RestartValue::Users && !bytes.is_empty() {
             writer.room = Some(Room { buffer: older, words: end..2 * end + CHANGE_WORDS_MIN });
@@ -265,7 +258,13 @@ fn item_words(bytes: usize) -> usize {
 fn newest(view: &ShmView, value: RestartValue) -> Option<Item> {
     let items =
         [0, 1].into_iter().filter_map(|buffer| load(view, Address { value, buffer, start: 0 }));
-    items.max_by_key(|item| item.sequence)
+    items.reduce(|first, second| if is_newer(first.sequence, second.sequence) { first } else { second })
+}
+
+/// Compares two sequence numbers of one value. 0 marks a buffer that was never written. The numbers of a busy database
+/// wrap around within weeks, so they are compared by their distance (RFC 1982).
+fn is_newer(sequence: u32, other: u32) -> bool {
+    sequence != 0 && (other == 0 || sequence.wrapping_sub(other).cast_signed() > 0)
 }
 
 /// Reads an item. Returns `None` if none was written there, or if it is incomplete.
@@ -317,6 +316,18 @@ mod tests {
             assert_eq!(other.read(RestartValue::Users), Some(bytes), "{len}");
             assert_eq!(other.read(RestartValue::Progress), Some(len.to_ne_bytes().to_vec()));
             assert_eq!(other.read(RestartValue::Proposal), None);
+        }
+    }
+
+    #[test]
+    fn the_last_value_is_read_after_the_sequence_numbers_have_wrapped_around() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = RestartFile::create(&directory.path().join("live")).unwrap();
+        let address = Address { value: RestartValue::Progress, buffer: 0, start: 0 };
+        file.store(&mut file.writer.lock().view, address, u32::MAX - 1, b"old").unwrap();
+        for byte in 0..5 {
+            file.write(RestartValue::Progress, &[byte]).unwrap();
+            assert_eq!(file.read(RestartValue::Progress), Some(vec![byte]));
         }
     }
 
