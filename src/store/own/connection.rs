@@ -312,10 +312,16 @@ impl DatabaseView {
         }
         point.locations.read_page(pgno, &mut page).ok()?;
         let checksum = page_checksum(pgno, &page);
-        if database.history().state().table.get(pgno) != checksum {
+        let (expected_checksum, last_position) = {
+            let state = database.history().state();
+            (state.table.get(pgno), state.head.position)
+        };
+        if checksum != expected_checksum {
             // The table is that of the last commit, so the page may be intact and merely older. The scrubber finds out.
             // A corrupt page must not get into a transaction, which would spread it to all nodes.
-            if database.scrubber().is_corrupt(pgno).unwrap_or(false) {
+            // If the scrubber cannot tell, only an outdated base may keep the page, because no commit builds on that.
+            let is_base_current = point.position == last_position;
+            if database.scrubber().is_corrupt(pgno).unwrap_or(is_base_current) {
                 self.corrupt = Some(pgno);
                 return None;
             }
