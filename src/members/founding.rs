@@ -40,8 +40,7 @@ pub fn founding_file_path(certificate: &Path) -> PathBuf {
     certificate.with_extension("cluster")
 }
 
-/// Reads the members from the founding file. Returns `None` if there is no such file for this cluster and node, which
-/// means that the cluster was not founded before, as far as this node knows.
+/// Reads the members from the founding file. Returns `None` if there is no intact file for this cluster and node.
 pub fn remembered(config: &Config) -> Option<MemberList> {
     let path = founding_file_path(&config.mesh.tls.cert);
     let bytes = std::fs::read(&path).ok()?;
@@ -55,6 +54,15 @@ pub fn remembered(config: &Config) -> Option<MemberList> {
             tracing::warn!(path = %path.display(), %error, "cannot read which cluster this node belongs to");
             None
         }
+    }
+}
+
+/// Whether a founding file exists that cannot be read or understood. It may be this cluster's, so the node has to assume
+/// that the cluster was founded.
+pub fn has_damaged_founding_file(config: &Config) -> bool {
+    match std::fs::read(founding_file_path(&config.mesh.tls.cert)) {
+        Ok(bytes) => serde_json::from_slice::<FoundingFile>(&bytes).is_err(),
+        Err(error) => error.kind() != std::io::ErrorKind::NotFound,
     }
 }
 
@@ -170,7 +178,9 @@ mod tests {
         assert_eq!(remembered(&config), Some(known));
         config.node.id += 1;
         assert_eq!(remembered(&config), None);
+        assert!(!has_damaged_founding_file(&config));
         std::fs::write(founding_file_path(&config.mesh.tls.cert), "{").unwrap();
         assert_eq!(remembered(&config), None);
+        assert!(has_damaged_founding_file(&config));
     }
 }

@@ -48,7 +48,7 @@ pub use certificates::Certificates;
 pub use certificates::TlsFileError;
 pub use engine::OtherEngine;
 pub use founding::{
-    FirstStep, StartupState, first_step, founding_file_path, known_members, remember, remembered,
+    FirstStep, StartupState, first_step, founding_file_path, has_damaged_founding_file, known_members, remember, remembered,
 };
 pub use group::NodeGroup;
 pub use history::History;

@@ -147,7 +147,7 @@ fn open_network(config: &Config, directory: &DataDirectory) -> Result<Network, N
     let first_step = members::first_step(members::StartupState {
         has_log: has_log(&directory.part("raft")),
         may_bootstrap: config.bootstrap,
-        was_founded: is_founded,
+        was_founded: is_founded || members::has_damaged_founding_file(config),
         others: roster.other_voters(NodeId(config.node.id)).len(),
     });
     if first_step == FirstStep::Stop {
