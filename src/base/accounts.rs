@@ -18,6 +18,7 @@ const DYNAMIC_NUMBERS: RangeInclusive<u32> = 61_184..=65_519;
 const NOBODY: u32 = 65_534;
 
 /// The first number of a person's account (`login.defs(5)`).
+// RENAME FIRST_PERSON -> FIRST_HUMAN_UID
 pub const FIRST_PERSON: u32 = 1000;
 
 /// A package makes an account with one of these numbers for its own service. The lower ones, such as that of `www-data`, are
@@ -66,7 +67,7 @@ impl Accounts {
         )
     }
 
-    /// The home directories of the users from [`FIRST_PERSON`] on, which includes `nobody`.
+    /// The home directories of the users from [`FIRST_HUMAN_UID`] on, which includes `nobody`.
     pub fn homes_of_persons(&self) -> impl Iterator<Item = &PathBuf> {
         self.0.iter().filter(|account| account.number >= FIRST_PERSON).map(|account| &account.home)
     }

@@ -111,6 +111,7 @@ impl Leases {
     }
 
     /// Returns the open file. Fails with EIO if it is fenced, or has a lock that another node may have taken over.
+// RENAME usable -> open_unless_fenced
     pub fn usable(&self, instance: FileInstance) -> Result<Arc<OpenFile>> {
         // After a pause, the holder must not overwrite the work of the next one.
         if self.held.has_lapsed(instance.file) {

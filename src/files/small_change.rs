@@ -41,6 +41,7 @@ pub struct SmallChange(Vec<(usize, ChangedPiece)>);
 /// Whether the draft is sparse: programs have written at most a quarter of the bytes of the pieces that they have
 /// touched, and stay within the limits above. Patches then suit it better than blocks. If the written ranges cannot be
 /// read, the result is false, because blocks suit any change.
+// RENAME is_sparse -> has_small_distant_writes
 pub fn is_sparse(draft: &mut Draft) -> bool {
     // A write either copies its piece to this node's disk, which gives it the id `LOCAL`, or is kept as an overwrite on
     // top of the old piece.

@@ -6,7 +6,7 @@
 //! `/var/lib/gitea`, the place's *usual path*.
 //!
 //! The user decides with `--replicate` and `--local` which paths become places, and which stay on each machine. Those
-//! are the [`Choices`]. Some paths need no choice ([`belongs_to_the_machine`], [`is_runtime_file`]), and some cannot be
+//! are the [`Choices`]. Some paths need no choice ([`is_machine_specific`], [`is_runtime_file`]), and some cannot be
 //! replicated ([`is_system_directory`]).
 
 use std::collections::BTreeSet;
@@ -156,6 +156,7 @@ pub fn is_system_directory(path: &Path) -> bool {
 }
 
 /// Whether the path is specific to one machine, as devices, temporary files, logs and caches are.
+// RENAME belongs_to_the_machine -> is_machine_specific
 pub fn belongs_to_the_machine(path: &Path) -> bool {
     DIRECTORIES_OF_THE_MACHINE.iter().chain(&FILES_OF_THE_MACHINE).any(|top| path.starts_with(top))
 }

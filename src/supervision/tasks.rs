@@ -1,6 +1,6 @@
 //! The node's background tasks, which end with the node.
 //!
-//! Background work is spawned here, not with `tokio::spawn`. A stop has two steps. [`Tasks::announce_stop`] marks the
+//! Background work is spawned here, not with `tokio::spawn`. A stop has two steps. [`Tasks::mark_stopping`] marks the
 //! node as stopping, so that load balancers send their clients elsewhere. The tasks continue, because the leadership
 //! still has to be handed over. [`Tasks::stop`] then ends each task at the next point where it waits.
 
@@ -26,6 +26,7 @@ impl Tasks {
     }
 
     /// Marks the node as stopping. The tasks keep running.
+// RENAME announce_stop -> mark_stopping
     pub fn announce_stop(&self) {
         self.stop_announced.cancel();
     }

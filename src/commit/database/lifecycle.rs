@@ -150,6 +150,7 @@ impl Database {
     }
 
     /// Marks the database as deleted. Programs that have it open get errors from now on.
+// RENAME delete -> mark_deleted
     pub(crate) fn delete(self: &Arc<Self>) {
         self.step(Event::Deleted);
     }

@@ -2,7 +2,7 @@
 //!
 //! The rows of the formats 1 and 2 mean the same as in the newest one, so these formats only lack tables: format 1
 //! those for blocks, and both those for patches. A node calls [`raise`] at the start of each transaction, so the
-//! upgrade is stored with its next commit. A read-only copy from a backup gets temporary tables ([`show_as_raised`]).
+//! upgrade is stored with its next commit. A read-only copy from a backup gets temporary tables ([`view_as_current_schema`]).
 
 use rusqlite::Connection;
 
@@ -25,6 +25,7 @@ pub fn raise(sql: &Connection) -> Result<()> {
 
 /// Lets this connection read a tree that it cannot write as one of the newest format. Temporary tables hide those of
 /// the same name, and their indexes are temporary too (`lang_naming.html`, `sqlite3CreateIndex`).
+// RENAME show_as_raised -> view_as_current_schema
 pub fn show_as_raised(sql: &Connection) -> Result<()> {
     let format = format_of(sql)?;
     if format == FORMAT {

@@ -22,7 +22,7 @@
 //!   block. Writers count the new voters from the moment at which the change is prepared. Without it, a single node
 //!   with a terabyte gets two new voters and dies, and the cluster lives on without its files.
 //! - **No upload spans the return of a witness's vote.** If one of two nodes fails, their witness lends its vote to the
-//!   other, which then works alone, and stores new blocks only on its own disk. [`VoterTable::raise_number`] runs
+//!   other, which then works alone, and stores new blocks only on its own disk. [`VoterTable::start_new_voter_set`] runs
 //!   before that vote is returned, so such a block is either published by then, or sent again. Otherwise an upload
 //!   could begin while the vote is lent, be acknowledged afterwards, and die with the one node that has it.
 
@@ -209,6 +209,7 @@ impl<'a> VoterTable<'a> {
     }
 
     /// Raises the number without changing the voters, so that all unpublished blocks have to be sent again.
+// RENAME raise_number -> start_new_voter_set
     pub fn raise_number(&self) -> Result<()> {
         self.transaction
             .run("UPDATE block_totals SET voters_number = voters_number + 1", [])

@@ -1,5 +1,5 @@
 //! Runs the user's health check against the application on this machine: a TCP connection, an HTTP request or a shell
-//! command. A check connects as a client would, so [`proxy_header`] is here too, and [`first_in_use`] is the same test
+//! command. A check connects as a client would, so [`proxy_header`] is here too, and [`first_accepting`] is the same test
 //! of a port for other callers.
 
 use std::ffi::OsString;
@@ -16,7 +16,7 @@ use tokio::process::Command;
 use super::{Health, HealthUrl};
 use litefs_py_mesh::unverified_tls;
 
-/// How long [`first_in_use`] waits for each address.
+/// How long [`first_accepting`] waits for each address.
 const PORT_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How the health is checked. A URL or a command may hold a secret anywhere, so no message shows any part of them.
@@ -45,6 +45,7 @@ pub fn proxy_header(client: SocketAddr, server: SocketAddr) -> String {
 }
 
 /// The first of these addresses on which something listens.
+// RENAME first_in_use -> first_accepting
 pub async fn first_in_use(addresses: &[SocketAddr]) -> Option<SocketAddr> {
     for address in addresses {
         if let Ok(Ok(_)) =

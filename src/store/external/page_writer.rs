@@ -9,7 +9,7 @@
 //! [`PageWriter::commit`], and at last [`PageWriter::checksum`] to verify the result.
 //!
 //! The copy is verified by checksums, where that of a database is the XOR of those of its pages. Page 1 is left out
-//! ([`LaterPagesChecksum`]), because some counters in its header differ between a copy and its original.
+//! ([`ChecksumWithoutPage1`]), because some counters in its header differ between a copy and its original.
 
 use std::fs;
 use std::ops::Range;
@@ -38,6 +38,7 @@ const SCHEMA_COOKIE: Range<usize> = 40..44;
 
 /// The XOR of the checksums of pages other than page 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME LaterPagesChecksum -> ChecksumWithoutPage1
 pub struct LaterPagesChecksum(Checksum);
 
 impl LaterPagesChecksum {

@@ -70,8 +70,8 @@ pub fn load_mount_config(
         immutable: settings.immutable == Immutable::Auto,
         helper: Some(HelperConfig { has_fd_store: fd_store::is_available() }),
         data: directory.path().to_owned(),
-        // Programs may still use handles of the previous daemon, so the ranges must not overlap. Each start has a higher
-        // boot number, and opens fewer files than its range has handles.
+        // Programs may still use handles of the previous daemon, so the ranges must not overlap. The boot number is
+        // at least the time in seconds, and no daemon opens 2^24 files for each second that it runs.
         first_handle: directory.boot().0 << HANDLE_BITS,
     })
 }
