@@ -218,7 +218,7 @@ impl Replay {
     fn wal_write(&mut self, offset: u64, data: &[u8]) -> Option<Vec<u8>> {
         let capture = self.wal.as_mut().expect("a write under byte 120");
         let wal = self.files.get(&WAL).map_or_default(Vec::as_slice);
-        let event = capture.write(&wal, offset, data).unwrap();
+        let event = capture.on_write(&wal, offset, data).unwrap();
         self.tip = capture.tip();
         match event {
             WalEvent::Pass => None,

@@ -252,19 +252,19 @@ async fn application_log(request: GetApplicationLog, context: Context) -> Outcom
 
 async fn move_application(request: MoveApplication, context: Context) -> StatusAfterAction {
     let action = ApplicationAction::Move { to: request.body.0.to };
-    Ok(context.applications()?.act(&request.name, action, request.timeout.0).await?)
+    Ok(context.applications()?.apply_action(&request.name, action, request.timeout.0).await?)
 }
 
 async fn stop_application(request: StopApplication, context: Context) -> StatusAfterAction {
     Ok(context
         .applications()?
-        .act(&request.name, ApplicationAction::Stop, request.timeout.0)
+        .apply_action(&request.name, ApplicationAction::Stop, request.timeout.0)
         .await?)
 }
 
 async fn start_application(request: StartApplication, context: Context) -> StatusAfterAction {
     let action = ApplicationAction::Start { reset_version: request.body.reset_version };
-    Ok(context.applications()?.act(&request.name, action, request.timeout.0).await?)
+    Ok(context.applications()?.apply_action(&request.name, action, request.timeout.0).await?)
 }
 
 async fn restart_application(request: RestartApplication, context: Context) -> StatusAfterAction {
@@ -274,7 +274,7 @@ async fn restart_application(request: RestartApplication, context: Context) -> S
 async fn forget_application(request: ForgetApplication, context: Context) -> StatusAfterAction {
     Ok(context
         .applications()?
-        .act(&request.name, ApplicationAction::Forget, request.timeout.0)
+        .apply_action(&request.name, ApplicationAction::Forget, request.timeout.0)
         .await?)
 }
 
@@ -291,7 +291,10 @@ async fn approvals(_: ListApprovals, context: Context) -> Outcome<Approvals> {
 }
 
 async fn withdraw_approval(request: WithdrawApproval, context: Context) -> Outcome<Approvals> {
-    Ok(context.applications()?.withdraw(request.name, request.revision, request.ticket).await?)
+    Ok(context
+        .applications()?
+        .withdraw_approval(request.name, request.revision, request.ticket)
+        .await?)
 }
 
 async fn operations(
@@ -304,16 +307,16 @@ async fn operations(
 async fn operate_on_application(request: Operate, context: Context) -> Outcome<ReleaseHistory> {
     let Operate { name, timeout, body: Json(step) } = request;
     check_name(&name).and_then(|()| step.action.check()).map_err(Rejection::bad_request)?;
-    Ok(context.applications()?.operate(&name, step, timeout.0).await?)
+    Ok(context.applications()?.record_operation_step(&name, step, timeout.0).await?)
 }
 
 async fn report_application(request: ReportInstance, context: Context) -> Outcome<GuardAnswer> {
     request.body.check(&request.name).map_err(Rejection::bad_request)?;
-    Ok(context.applications()?.report(&request.name, request.body.0).await?)
+    Ok(context.applications()?.take_guard_report(&request.name, request.body.0).await?)
 }
 
 async fn settle_application(request: SettleChanges, context: Context) -> Outcome<Settled> {
-    Ok(context.applications()?.settle(request.body.0).await?)
+    Ok(context.applications()?.await_quorum(request.body.0).await?)
 }
 
 async fn await_application_commits(request: AwaitCommits, context: Context) -> Outcome<()> {

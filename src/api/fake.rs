@@ -188,7 +188,7 @@ impl Engine for FakeEngine {
 
     fn config(&self) -> ConfigView {
         let changed = self.changed.lock().unwrap();
-        let running = changed.over(&example()).unwrap();
+        let running = changed.apply_to(&example()).unwrap();
         changed.view(&example(), &running).unwrap()
     }
 

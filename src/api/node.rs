@@ -225,8 +225,7 @@ pub trait Applications: Send + Sync {
 
     /// Moves, stops, starts or forgets the application, and waits until it is no longer starting or stopping. Returns
     /// `None` if it was forgotten, which removes it from the cluster's state.
-    // RENAME act -> apply_action
-    fn act<'a>(
+    fn apply_action<'a>(
         &'a self,
         name: &'a str,
         action: ApplicationAction,
@@ -277,8 +276,7 @@ pub trait Applications: Send + Sync {
     fn operations(&self) -> BTreeMap<String, OperationStatus>;
 
     /// Records a step of an operation. The step that pauses the application also waits until it has stopped.
-    // RENAME operate -> record_operation_step
-    fn operate<'a>(
+    fn record_operation_step<'a>(
         &'a self,
         name: &'a str,
         request: OperationRequest,
@@ -293,22 +291,28 @@ pub trait Applications: Send + Sync {
     ///
     /// Only root may do this. `ticket` is the proof: the secret name of a file that the client has created in the node's
     /// data directory.
-    // RENAME withdraw -> withdraw_approval
-    fn withdraw(&self, name: String, revision: u64, ticket: String) -> Outcome<'_, Approvals>;
+    fn withdraw_approval(
+        &self,
+        name: String,
+        revision: u64,
+        ticket: String,
+    ) -> Outcome<'_, Approvals>;
 
     // The requests of guards.
 
     /// Takes a guard's regular report, and returns whether it may run the application.
-    // RENAME report -> take_guard_report
-    fn report<'a>(&'a self, name: &'a str, report: GuardReport) -> Outcome<'a, GuardAnswer>;
+    fn take_guard_report<'a>(
+        &'a self,
+        name: &'a str,
+        report: GuardReport,
+    ) -> Outcome<'a, GuardAnswer>;
 
     /// Waits until this node's mount has all that is committed in the application's directory.
     fn barrier<'a>(&'a self, name: &'a str) -> Outcome<'a, ()>;
 
     /// Waits until a quorum has an application's changes up to the one that `request` names. An application may commit
     /// without waiting for a quorum, because its guard holds its responses back from the clients until this returns.
-    // RENAME settle -> await_quorum
-    fn settle(&self, request: SettleRequest) -> Outcome<'_, Settled>;
+    fn await_quorum(&self, request: SettleRequest) -> Outcome<'_, Settled>;
 
     /// Opens a tunnel to the instance, which runs on another machine.
     fn connect<'a>(&'a self, name: &'a str, request: TunnelRequest) -> Outcome<'a, Tunnel>;

@@ -224,7 +224,7 @@ impl Redact for Status {
 /// A problem's own text may name files, so it is replaced by the general description of its kind.
 impl Redact for SafetyProblem {
     fn redact(&mut self, _: &mut dyn FnMut(&str) -> bool) {
-        let text = format!("{} {} ({WITHHELD})", self.subject, self.kind.describe().meaning);
+        let text = format!("{} {} ({WITHHELD})", self.subject, self.kind.describe().consequence);
         let generic = Self::new(self.kind, &self.subject, text.trim_start());
         *self = Self {
             level: self.level,

@@ -15,7 +15,7 @@
 
 use std::net::SocketAddr;
 
-use crate::cluster::{Cluster, block_on};
+use crate::cluster::{AppContext, block_on};
 use crate::definition::{Adoption, AdoptionOptions, Definition, SERVICE};
 use crate::dev_machine::DevMachine;
 use crate::error::Error;
@@ -47,22 +47,24 @@ pub fn check_command(command: &[String]) -> Result<(), &'static str> {
 /// Resolves the user's options to the settings with which this machine inspects the application. Fails if the guards of
 /// other machines could not use them.
 pub(crate) fn settings_here(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     definition: &Definition,
 ) -> Result<Settings, Error> {
     let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.app_name)));
-    let mut settings = settings::from_options(cluster, &definition.given, &definition.command)?;
+    let mut settings =
+        settings::from_options(cluster, &definition.given_options, &definition.command)?;
     // The directories to replicate are derived from the units, unless the user has given `--data` without `--replicate`.
     if let Workload::Units { is_derived, .. } = &mut settings.workload {
-        *is_derived = definition.given.data.is_none() || !definition.given.replicate.is_empty();
+        *is_derived = definition.given_options.data.is_none()
+            || !definition.given_options.replicate.is_empty();
     }
-    if settings.version.is_some() && !definition.given.compose.is_empty() {
+    if settings.version.is_some() && !definition.given_options.compose.is_empty() {
         return refuse(
             "--app-version is not for a Compose project, whose images are pinned".into(),
         );
     }
     // `whole` is the value of `--data-at`.
-    if settings.choices.whole.is_some() {
+    if settings.path_choices.data_at.is_some() {
         return refuse("--data-at is only for litefs-py run; give --replicate".into());
     }
     if let Err(why) = check_command(&definition.command) {
@@ -74,7 +76,7 @@ pub(crate) fn settings_here(
 
 /// Fails if the cluster cannot run an application with these settings: its version is too old, the preferred member is
 /// unknown, or another application has the directory or the address.
-pub(crate) fn check_compatible(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), Error> {
+pub(crate) fn check_compatible(cluster: &AppContext<'_>, settings: &Settings) -> Result<(), Error> {
     let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.app_name)));
     let status = cluster.status()?;
     if settings.every_machine {
@@ -107,7 +109,7 @@ pub(crate) fn check_compatible(cluster: &Cluster<'_>, settings: &Settings) -> Re
 /// On a `dev` cluster, whose nodes share one machine, fails if a `--listen` port is taken. `already_listening` are the
 /// addresses that the application itself has before an update, whose ports are not checked.
 pub(crate) fn check_ports(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     settings: &Settings,
     already_listening: &[SocketAddr],
 ) -> Result<(), Error> {
@@ -132,7 +134,7 @@ pub enum Plan<'a> {
 
 /// Finds out what adding the application takes. Apart from undoing an earlier addition that was interrupted, it changes
 /// nothing.
-pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'a>, Error> {
+pub fn plan<'a>(cluster: &'a AppContext<'a>, request: &'a Request) -> Result<Plan<'a>, Error> {
     let name = cluster.app_name;
     // Let earlier commands end. If one was interrupted after it had stopped the original, that runs again now.
     cluster.check_service()?;
@@ -148,13 +150,13 @@ pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'
 
     // The name has to be free, unless this is a repetition of the command that has added the application.
     if let Some(Approval { definition: Some(id), .. }) = &last_approval {
-        let approved = cluster.store().read(id)?;
+        let approved = cluster.definition_store().read(id)?;
         let names_approved_definition = request
             .definition
             .as_ref()
             .is_some_and(|id| stored::leads_to(cluster, request, id, &approved));
-        let has_same_options =
-            approved.given == definition.given && approved.command == definition.command;
+        let has_same_options = approved.given_options == definition.given_options
+            && approved.command == definition.command;
         if names_approved_definition || has_same_options {
             return Ok(Plan::Repeated);
         }
@@ -176,7 +178,7 @@ pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'
     }
     if !request.has_workload() {
         let hint = cluster
-            .store()
+            .definition_store()
             .newest()
             .map(|id| format!("; the newest on the mount is --definition {id}"));
         return Err(Error::Usage(format!(
@@ -204,7 +206,7 @@ pub fn plan<'a>(cluster: &'a Cluster<'a>, request: &'a Request) -> Result<Plan<'
 }
 
 /// Waits until an application that has been added already runs. Returns `None` if it is stopped.
-pub fn resume(cluster: &Cluster<'_>) -> Result<Option<Placement>, Error> {
+pub fn resume(cluster: &AppContext<'_>) -> Result<Option<Placement>, Error> {
     cluster.enable_service()?;
     if cluster.application()?.is_some_and(|it| it.state == ApplicationState::Stopped) {
         return Ok(None);
@@ -219,7 +221,7 @@ fn revision_of(approval: Option<&Approval>) -> u64 {
 
 /// Begins the operation. The cluster refuses it if the approval has changed since the plan read `last_approval`.
 fn begin<'a>(
-    cluster: &'a Cluster<'a>,
+    cluster: &'a AppContext<'a>,
     last_approval: Option<&Approval>,
 ) -> Result<Operation<'a>, Error> {
     // The history records which software ran before an operation. An addition has none.
@@ -229,7 +231,7 @@ fn begin<'a>(
 
 /// Adds an application from a definition that was found on the mount. Fails if the copy of its data is incomplete.
 pub fn launch_stored(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     stored: &StoredDefinition,
     last_approval: Option<&Approval>,
 ) -> Result<Placement, Error> {
@@ -240,14 +242,14 @@ pub fn launch_stored(
 
 /// Adds an application whose data and whose definition `id` are on the mount already, and waits until it runs.
 pub(crate) fn launch(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     id: &str,
     last_approval: Option<&Approval>,
 ) -> Result<Placement, Error> {
     cluster.enable_service()?;
     let operation = begin(cluster, last_approval)?;
     // Propose the definition, and start its trial. Nothing runs yet, but the cluster requires the pause before a trial.
-    operation.offer(id, &cluster.store().read(id)?)?;
+    operation.offer(id, &cluster.definition_store().read(id)?)?;
     operation.pause()?;
     operation.act(Action::Try)?;
     let original_to_compare = None;
@@ -260,14 +262,14 @@ pub(crate) fn launch(
 }
 
 /// Waits until the application runs and has its standbys. A failure does not remove the application.
-fn await_placement(cluster: &Cluster<'_>) -> Result<Placement, Error> {
+fn await_placement(cluster: &AppContext<'_>) -> Result<Placement, Error> {
     await_running(cluster, |why| not_running_error(cluster.app_name, why))?;
     await_standbys(cluster)
 }
 
 /// The plan to take over an application of this machine.
 pub struct Addition<'a> {
-    cluster: &'a Cluster<'a>,
+    cluster: &'a AppContext<'a>,
     request: &'a Request,
     /// The approval that is left if an application of this name was removed earlier.
     last_approval: Option<Approval>,
@@ -310,10 +312,10 @@ impl Addition<'_> {
         cluster.enable_service()?;
         cluster.record_app_version(&request.given)?;
         cluster.with_step("storing the definition", || {
-            adoption.store_project(&cluster.store(), &mut definition)
+            adoption.store_project(&cluster.definition_store(), &mut definition)
         })?;
         // A definition that is too large is refused before anything is stopped.
-        cluster.store().encode(&definition)?;
+        cluster.definition_store().encode(&definition)?;
         // The application starts where its data are, so those that have to share its machine come here first.
         neighbours::move_tied_here(cluster, &ties)?;
         adopt(cluster, &adoption, definition, last_approval.as_ref())?;
@@ -324,7 +326,7 @@ impl Addition<'_> {
 
 /// Copies the data, replaces the original by the guarded application, and waits until that works or has been undone.
 fn adopt(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     adoption: &Adoption,
     mut definition: Definition,
     last_approval: Option<&Approval>,
@@ -363,9 +365,9 @@ fn adopt(
             adoption.stop_original()?;
             adoption.complete_transfer(&mut transfer, &definition, &cluster.copy_progress())?;
             // Code in replicated folders is hashed on the mount, where it has only just arrived.
-            definition.code = Some(adoption.code());
+            definition.code_fingerprint = Some(adoption.code());
             // The definition is stored last, so that it is never on the mount without all its data.
-            cluster.store().write(&definition)
+            cluster.definition_store().write(&definition)
         })??;
         operation.offer(&id, &definition)?;
         operation.act(Action::Try)
@@ -392,7 +394,7 @@ fn adopt(
 
 /// Turns the outcome of the trial into the command's result, and watches an application that has passed it.
 fn await_added(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     adoption: &Adoption,
     outcome: StartOutcome,
 ) -> Result<(), Error> {

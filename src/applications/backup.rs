@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use sha2::{Digest, Sha256};
 
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::error::Error;
 use litefs_py_backup::Moment;
 use litefs_py_base::engine::{BackupRequest, Naming, PointName};
@@ -31,8 +31,8 @@ use litefs_py_base::text::printable;
 use litefs_py_base::{DatabaseName, Position, Txid, hex};
 use litefs_py_guard::list;
 use litefs_py_restore::{
-    Contents, InPlace, Item, Mount, NodeError, Options, Owner, Source, Undo, UndoPoint, Workspace,
-    database_name, find,
+    Contents, InPlace, Item, Mount, NodeError, Options, OwnerLookup, Source, Undo, UndoPoint,
+    Workspace, database_name, find,
 };
 
 /// How long [`save`] keeps trying while the databases of a stopped application still change.
@@ -40,10 +40,11 @@ const SAVE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The options of a restore that replaces a directory as a whole. It removes newer files, and does not insist on backing
 /// up what it replaces (`force`).
-pub(crate) const REPLACING: Options = Options { force: true, removes: true, is_new: false };
+pub(crate) const REPLACING: Options =
+    Options { force: true, removes_extra_files: true, is_to_new_path: false };
 
 /// The options of a restore to an unused path.
-const COPYING: Options = Options { force: false, removes: false, is_new: true };
+const COPYING: Options = Options { force: false, removes_extra_files: false, is_to_new_path: true };
 
 /// A message names at most this many paths.
 const NAMED_PATHS_MAX: usize = 3;
@@ -133,7 +134,7 @@ pub fn excluded(mount: &Mount, directory: &str) -> Vec<PathBuf> {
 
 /// Waits until a target has the directory of a stopped application exactly as the mount has it. Returns where the data
 /// from before the change are kept (the time of that moment, in a [`Before`]), and their checksums.
-pub fn save(cluster: &Cluster<'_>, directory: &str) -> Result<(Before, SavedState), Error> {
+pub fn save(cluster: &AppContext<'_>, directory: &str) -> Result<(Before, SavedState), Error> {
     let began = Instant::now();
     loop {
         // Make a moment, and compare it with the mount. They differ if something has written in between.
@@ -161,7 +162,7 @@ pub fn save(cluster: &Cluster<'_>, directory: &str) -> Result<(Before, SavedStat
 
 /// Keeps the present state as a named restore point, while the application keeps running. Returns the same as [`save`].
 pub fn save_as(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     directory: &str,
     point: &PointName,
 ) -> Result<(Before, SavedState), Error> {
@@ -195,7 +196,7 @@ pub fn save_as(
 }
 
 /// Whether a target of the backup has this restore point.
-pub(crate) fn has_point(cluster: &Cluster<'_>, point: &PointName) -> bool {
+pub(crate) fn has_point(cluster: &AppContext<'_>, point: &PointName) -> bool {
     let lists_point = &mut |source: &Source| Ok(source.catalog.named(point.as_str()).is_some());
     cluster.node.find_backup(lists_point).is_ok_and(|source| source.is_some())
 }
@@ -235,7 +236,7 @@ pub struct Discarded {
 impl BackedUpDirectory {
     /// Finds the saved state. Fails unless a target has exactly that.
     pub fn find_saved(
-        cluster: &Cluster<'_>,
+        cluster: &AppContext<'_>,
         directory: &str,
         saved: &SavedState,
     ) -> Result<Self, Error> {
@@ -262,18 +263,19 @@ impl BackedUpDirectory {
     }
 
     /// Backs up the present state of a directory, whose application may be running, and returns that state.
-    pub fn back_up_present(cluster: &Cluster<'_>, directory: &str) -> Result<Self, Error> {
+    pub fn back_up_present(cluster: &AppContext<'_>, directory: &str) -> Result<Self, Error> {
         let moment = cluster.node.back_up_moment(directory.as_ref())?;
         Self::find_saved(cluster, directory, &state_of(&moment, directory))
     }
 
     /// Finds the last state that the backup has up to this time.
-    pub fn find_at(cluster: &Cluster<'_>, directory: &str, at_ms: i64) -> Result<Self, Error> {
+    pub fn find_at(cluster: &AppContext<'_>, directory: &str, at_ms: i64) -> Result<Self, Error> {
         let source = cluster.node.backup_at(at_ms)?;
         let root = Path::new(directory);
         let workspace = Workspace::private(&(cluster.config.mount.path.join(root), at_ms))?;
         let at_position = None;
-        let contents = find(&source, &workspace, root, Some(at_ms), at_position, Owner::Needed)?;
+        let contents =
+            find(&source, &workspace, root, Some(at_ms), at_position, OwnerLookup::Always)?;
         Ok(Self { source, workspace, contents })
     }
 
@@ -302,21 +304,21 @@ impl BackedUpDirectory {
     }
 
     /// Downloads what differs from the mount, and changes nothing.
-    pub fn prepare(&self, cluster: &Cluster<'_>) -> Result<InPlace<'_>, Error> {
+    pub fn prepare(&self, cluster: &AppContext<'_>) -> Result<InPlace<'_>, Error> {
         Ok(InPlace::prepare(&self.source, &self.contents, &self.workspace, &cluster.node.mount()?)?)
     }
 
     /// Replaces the directory by the `prepared` downloads, and verifies the result. The application has to be stopped,
     /// and the caller has to have saved whatever it wants to keep of the present data.
     pub fn replace_directory(
-        cluster: &Cluster<'_>,
+        cluster: &AppContext<'_>,
         prepared: &mut InPlace<'_>,
     ) -> Result<(), Error> {
         restore(cluster, prepared, REPLACING)
     }
 
     /// Restores the state to a new `directory` of the mount, instead of its original one, and verifies the result.
-    pub fn copy_to(&mut self, cluster: &Cluster<'_>, directory: &str) -> Result<(), Error> {
+    pub fn copy_to(&mut self, cluster: &AppContext<'_>, directory: &str) -> Result<(), Error> {
         self.contents.move_to(directory.into());
         restore(cluster, &mut self.prepare(cluster)?, COPYING)
     }
@@ -324,12 +326,12 @@ impl BackedUpDirectory {
 
 /// Runs a prepared restore, and fails unless the mount then equals the backup.
 fn restore(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     prepared: &mut InPlace<'_>,
     options: Options,
 ) -> Result<(), Error> {
     prepared.run(&cluster.node.mount()?, &AlreadySaved, options)?;
-    let differences = prepared.differences(&cluster.node.mount()?, options.removes)?;
+    let differences = prepared.differences(&cluster.node.mount()?, options.removes_extra_files)?;
     if differences.is_empty() { Ok(()) } else { Err(mismatch_error(differences.iter())) }
 }
 

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use crate::add::{check_command, check_ports, launch, settings_here};
 use crate::backup::BackedUpDirectory;
-use crate::cluster::{Cluster, block_on};
+use crate::cluster::{AppContext, block_on};
 use crate::definition::{CloneOptions, ClonePair, Cloning, Definition, copy_all};
 use crate::error::Error;
 use crate::start::Placement;
@@ -37,7 +37,7 @@ enum Source {
 
 impl Source {
     /// Prefers the backup. Without one, the original has to be stopped, and no earlier time `at_ms` can be chosen.
-    fn choose(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Self, Error> {
+    fn choose(original: &AppContext<'_>, at_ms: Option<i64>) -> Result<Self, Error> {
         if !original.config.backup.targets.is_empty() {
             return Ok(Self::Backup { at_ms });
         }
@@ -57,7 +57,7 @@ impl Source {
     /// Copies the original's `directory` to `clone_directory`. Both are relative to the mount.
     fn copy(
         &self,
-        original: &Cluster<'_>,
+        original: &AppContext<'_>,
         directory: &str,
         clone_directory: &str,
     ) -> Result<(), Error> {
@@ -91,7 +91,7 @@ impl Source {
 }
 
 /// The definition by which the original ran at that time, or runs now.
-fn definition_at(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Definition, Error> {
+fn definition_at(original: &AppContext<'_>, at_ms: Option<i64>) -> Result<Definition, Error> {
     let name = original.app_name;
     let (_, mut id) = original.approved_definition_id()?;
     let history = original.history()?;
@@ -111,13 +111,13 @@ fn definition_at(original: &Cluster<'_>, at_ms: Option<i64>) -> Result<Definitio
             format!("{name} is being changed, so its code and its data may not fit; try again");
         return Err(Error::TryAgain(why));
     }
-    Ok(original.store().read(&id)?)
+    Ok(original.definition_store().read(&id)?)
 }
 
 /// The plan of a clone. Making it changes nothing.
 pub struct ClonePlan<'a> {
-    original: &'a Cluster<'a>,
-    clone: &'a Cluster<'a>,
+    original: &'a AppContext<'a>,
+    clone: &'a AppContext<'a>,
     /// An *approval* is the Raft log's record of the definition that an application may run. This is `Some` only if
     /// an application with the clone's name was removed earlier. The addition has to name its revision.
     last_approval: Option<Approval>,
@@ -133,8 +133,8 @@ pub struct ClonePlan<'a> {
 impl<'a> ClonePlan<'a> {
     /// Plans a clone of the release and the data at the time `at_ms`, or of the present ones.
     pub fn new(
-        original: &'a Cluster<'a>,
-        clone: &'a Cluster<'a>,
+        original: &'a AppContext<'a>,
+        clone: &'a AppContext<'a>,
         at_ms: Option<i64>,
         clone_options: &CloneOptions,
     ) -> Result<Self, Error> {
@@ -165,10 +165,10 @@ impl<'a> ClonePlan<'a> {
         let definition = definition_at(original, at_ms)?;
         let directory = settings::from_definition(original, &definition)?.options.directory;
         let pair = ClonePair {
-            original: original.app_name,
-            directory: directory.as_ref(),
-            name: new,
-            data: data.clone(),
+            original_name: original.app_name,
+            original_directory: directory.as_ref(),
+            clone_name: new,
+            clone_directory: data.clone(),
         };
         let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
         let free_ports =
@@ -218,10 +218,10 @@ impl<'a> ClonePlan<'a> {
     pub fn copy(&mut self) -> Result<String, Error> {
         let Self { original, clone, .. } = *self;
         clone.enable_service()?;
-        let store = clone.store();
+        let store = clone.definition_store();
         let stored = self.source.copy(original, &self.directory, clone.app_name).and_then(|()| {
             clone.with_step("storing the definition", || {
-                self.cloning.store_project(&original.store(), &store)
+                self.cloning.store_project(&original.definition_store(), &store)
             })?;
             Ok(store.write(&self.cloning.definition)?)
         });

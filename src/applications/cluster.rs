@@ -109,8 +109,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_mins(15);
 pub const STOP_TIMEOUT: Duration = Duration::from_mins(11);
 
 /// One application, and the node on this machine through which a command reaches the cluster.
-// RENAME Cluster -> AppContext
-pub struct Cluster<'a> {
+pub struct AppContext<'a> {
     pub node: Arc<dyn Node>,
     pub observer: &'static dyn ProgressObserver,
     /// The node's configuration.
@@ -133,7 +132,7 @@ pub fn warnings<'a>(status: &'a Status, name: Option<&'a str>) -> impl Iterator<
         .map(|problem| &problem.text)
 }
 
-impl Cluster<'_> {
+impl AppContext<'_> {
     /// The application's local directory on this machine, which need not exist yet.
     pub fn installation(&self) -> Installation {
         match &self.dev {
@@ -168,8 +167,7 @@ impl Cluster<'_> {
     }
 
     /// The directory on the mount that has the application's definitions.
-    // RENAME store -> definition_store
-    pub fn store(&self) -> Store {
+    pub fn definition_store(&self) -> Store {
         Store::new(&self.config.mount.path, self.app_name)
     }
 
@@ -252,7 +250,7 @@ impl Cluster<'_> {
         self.await_other_operation()?;
         let (approval, id) = self.approved_definition_id()?;
         self.barrier()?;
-        Ok((approval, self.store().read(&id)?))
+        Ok((approval, self.definition_store().read(&id)?))
     }
 
     /// Waits until the application's present operation has ended, but for at most [`STOP_TIMEOUT`]. It does not wait for
@@ -311,8 +309,7 @@ impl Cluster<'_> {
     }
 
     /// Stops the application, and returns once this node has applied all that it has written.
-    // RENAME stop -> stop_application
-    pub fn stop(&self) -> Result<(), Error> {
+    pub fn stop_application(&self) -> Result<(), Error> {
         let _progress = self.observer.step(format!("waiting for {} to stop", self.app_name));
         let began = Instant::now();
         let request = StopApplication { name: self.app_name.to_owned(), timeout: Timeout::MAX };
@@ -394,7 +391,9 @@ impl Cluster<'_> {
             ReleaseOutcome::UnderWay => Ok(true),
             // It has failed its first health check, but stays added. A "plain" application, which is a command without
             // replicated directories, has no copy here that installing it could stop.
-            ReleaseOutcome::Failed if !definition.is_plain() => self.may_yet_run_on(&addition.node),
+            ReleaseOutcome::Failed if !definition.is_command_without_places() => {
+                self.may_yet_run_on(&addition.node)
+            }
             _ => Ok(false),
         }
     }

@@ -14,7 +14,7 @@
 //!   point, and tells the cluster to begin. The leader then replaces the application's *instance* on one machine after
 //!   the other, whatever becomes of this process. If the release fails, it is taken back without the data.
 
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::definition::Definition;
 use crate::error::Error;
 use crate::local_copy::{PlainCopy, VerifiedCopy, has_room_to_undo};
@@ -52,7 +52,7 @@ enum Saving {
 
 /// An update or a rollback that is under way.
 pub struct Deployment<'a> {
-    cluster: &'a Cluster<'a>,
+    cluster: &'a AppContext<'a>,
     kind: ReleaseKind,
     operation: Operation<'a>,
     /// The definition that is being replaced.
@@ -66,7 +66,7 @@ pub struct Deployment<'a> {
 }
 
 /// Fails unless there is a backup, or else room for a local copy of the application's data.
-pub fn check_can_save(cluster: &Cluster<'_>, settings: &Settings) -> Result<(), Error> {
+pub fn check_can_save(cluster: &AppContext<'_>, settings: &Settings) -> Result<(), Error> {
     let copies = cluster.installation().undo_directory();
     if cluster.has_backup() || has_room_to_undo(&settings.data(), &copies) {
         return Ok(());
@@ -82,7 +82,7 @@ impl<'a> Deployment<'a> {
     /// Begins the operation. `approval` is the cluster's record of the definition that runs, and `present` is that
     /// definition.
     pub fn begin(
-        cluster: &'a Cluster<'a>,
+        cluster: &'a AppContext<'a>,
         kind: ReleaseKind,
         approval: &Approval,
         present: &'a Definition,
@@ -109,13 +109,14 @@ impl<'a> Deployment<'a> {
     /// definitions that no release uses, except the one with the id `offered`, which is about to be deployed.
     pub fn prune_history(&self, offered: &str) -> Result<(), Error> {
         let cluster = self.cluster;
-        let reach_ms = i64::try_from(cluster.config.backup.reach().as_millis()).unwrap_or(i64::MAX);
+        let reach_ms = i64::try_from(cluster.config.backup.oldest_restorable_age().as_millis())
+            .unwrap_or(i64::MAX);
         let old_history = cluster.history()?;
         let kept_from = oldest_kept(&old_history, signed_unix_ms().saturating_sub(reach_ms));
         let history = self.operation.act(Action::Expire { kept_from })?;
         revert::forget_expired(cluster, &old_history, &history);
         let ids = history.releases.iter().filter_map(|release| release.definition.as_deref());
-        Ok(cluster.store().keep_only(&ids.chain([offered]).collect::<Vec<_>>())?)
+        Ok(cluster.definition_store().keep_only(&ids.chain([offered]).collect::<Vec<_>>())?)
     }
 
     /// Offers a stored definition, and waits until this machine and those that run an instance have fetched its images.
@@ -128,7 +129,8 @@ impl<'a> Deployment<'a> {
         if definition.project.is_none() {
             return Ok(());
         }
-        let fetch = || cluster.installation().fetch_images_of(definition, &cluster.store());
+        let fetch =
+            || cluster.installation().fetch_images_of(definition, &cluster.definition_store());
         cluster.with_step("fetching the images", fetch)?;
         cluster.await_images()
     }
@@ -245,7 +247,7 @@ pub enum Strategy {
 impl Strategy {
     /// The strategy for a release that leaves the data as they are.
     pub fn between(
-        cluster: &Cluster<'_>,
+        cluster: &AppContext<'_>,
         present: &Definition,
         next: &Definition,
     ) -> Result<Self, Error> {
@@ -262,7 +264,7 @@ impl Strategy {
     }
 
     /// The lines of a plan that say why the release does not roll, or how it does.
-    pub fn describe(self, cluster: &Cluster<'_>, is_code_replaced: bool) -> String {
+    pub fn describe(self, cluster: &AppContext<'_>, is_code_replaced: bool) -> String {
         let name = cluster.app_name;
         let after_failure = if is_code_replaced {
             "you have to bring the earlier code back, because it was replaced at the same path"
@@ -296,7 +298,7 @@ fn roll_out(
     is_code_replaced: bool,
 ) -> Result<(), Error> {
     let cluster = operation.cluster;
-    let Cluster { observer, app_name: name, .. } = cluster;
+    let AppContext { observer, app_name: name, .. } = cluster;
     let mut saved = None;
     if cluster.has_backup() {
         let point = revert::point_before(name, operation.release)?;

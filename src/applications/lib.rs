@@ -42,7 +42,7 @@ pub mod stored;
 mod test_history;
 pub mod update;
 
-pub use cluster::{Cluster, Node, ProgressObserver, STOP_TIMEOUT, warnings};
+pub use cluster::{AppContext, Node, ProgressObserver, STOP_TIMEOUT, warnings};
 pub use deployment::Deployed;
 pub use dev_machine::DevMachine;
 pub use error::Error;

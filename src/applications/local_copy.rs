@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::backup::{checksum_of, mismatch_error, positions_in};
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::definition::{Mirror, Progress, catch_up, copy_all};
 use crate::error::Error;
 use litefs_py_base::releases::{Before, SavedState};
@@ -214,7 +214,7 @@ pub struct VerifiedCopy {
 
 impl VerifiedCopy {
     /// Copies most of the data while the application still runs.
-    pub fn begin(cluster: &Cluster<'_>, directory: &str, release: u64) -> Result<Self, Error> {
+    pub fn begin(cluster: &AppContext<'_>, directory: &str, release: u64) -> Result<Self, Error> {
         let path = cluster.installation().undo_copy(release);
         let data = cluster.config.mount.path.join(directory);
         let begun = PlainCopy::begin(&data, &path, &cluster.copy_progress());
@@ -229,7 +229,7 @@ impl VerifiedCopy {
     /// Writes the manifest, and returns the description of the state for the Raft log.
     pub fn complete(
         &mut self,
-        cluster: &Cluster<'_>,
+        cluster: &AppContext<'_>,
         directory: &str,
     ) -> Result<(Before, SavedState), Error> {
         for _ in 0..LAST_PASSES_MAX {

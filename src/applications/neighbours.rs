@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::definition::{Adoption, Definition, HostResources, Store};
 use crate::error::Error;
 use litefs_py_base::applications::ApplicationState;
@@ -16,7 +16,7 @@ use litefs_py_base::applications::ApplicationState;
 pub type Ties = BTreeMap<String, String>;
 
 /// The definitions with which the other applications run. One that cannot be read is left out, with a warning.
-fn others(cluster: &Cluster<'_>) -> Result<BTreeMap<String, Definition>, Error> {
+fn others(cluster: &AppContext<'_>) -> Result<BTreeMap<String, Definition>, Error> {
     let mut all = BTreeMap::new();
     for (name, approval) in
         cluster.approvals()?.into_iter().filter(|(name, _)| name != cluster.app_name)
@@ -53,7 +53,7 @@ fn starts_after(all: &BTreeMap<String, Definition>, name: &str, first: &str) -> 
 /// `adoption` has the ports, paths and networks that were found by inspecting the application on this machine.
 /// `replaced` is the definition that an update replaces.
 pub fn check_and_tie(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     adoption: &Adoption,
     definition: &mut Definition,
     replaced: Option<&Definition>,
@@ -73,13 +73,13 @@ pub fn check_and_tie(
     Ok(ties)
 }
 
-fn refuse<T>(cluster: &Cluster<'_>, why: &str) -> Result<T, Error> {
+fn refuse<T>(cluster: &AppContext<'_>, why: &str) -> Result<T, Error> {
     Err(Error::Usage(format!("cannot run {}: {why}", cluster.app_name)))
 }
 
 /// Fails if another application has one of the `resources`. Returns the ties to those that share a network with it.
 fn check_resources(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     definition: &Definition,
     resources: &HostResources,
     replaced: Option<&Definition>,
@@ -119,7 +119,7 @@ fn check_resources(
 
 /// Fails if the application is to run on every machine, although another one has `--with` it.
 fn check_no_dependents(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     definition: &Definition,
     others: &BTreeMap<String, Definition>,
 ) -> Result<(), Error> {
@@ -137,7 +137,7 @@ fn check_no_dependents(
 
 /// Fails if a `--with` names an application that is unknown, runs on every machine, or starts after this one.
 fn check_with_options(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     definition: &Definition,
     replaced: Option<&Definition>,
     others: &BTreeMap<String, Definition>,
@@ -169,7 +169,7 @@ fn check_with_options(
 }
 
 /// Fails if a complete definition, such as that of a clone, collides with another application.
-pub fn check_collisions(cluster: &Cluster<'_>, definition: &Definition) -> Result<(), Error> {
+pub fn check_collisions(cluster: &AppContext<'_>, definition: &Definition) -> Result<(), Error> {
     let resources = definition.host_resources();
     let already_held = HostResources::default();
     for (other, other_definition) in others(cluster)? {
@@ -183,7 +183,7 @@ pub fn check_collisions(cluster: &Cluster<'_>, definition: &Definition) -> Resul
 
 /// Moves the tied applications that run elsewhere to this machine. A new application starts where its data are, so they
 /// have to come here.
-pub fn move_tied_here(cluster: &Cluster<'_>, ties: &Ties) -> Result<(), Error> {
+pub fn move_tied_here(cluster: &AppContext<'_>, ties: &Ties) -> Result<(), Error> {
     let here = &cluster.config.node.name;
     for name in ties.keys() {
         let partner = cluster.status()?.applications.into_iter().find(|it| it.name == *name);

@@ -3,21 +3,24 @@
 //! The addition stores an undo plan on this machine before it stops the original. The command carries that out, or the
 //! machine's `app serve` service does if the command has died.
 
-use crate::cluster::{Cluster, STOP_TIMEOUT};
-use crate::definition::{StoredUndoPlan, Successor};
+use crate::cluster::{AppContext, STOP_TIMEOUT};
+use crate::definition::{AdditionReached, StoredUndoPlan};
 use crate::error::Error;
 use crate::remove::await_removal;
 use litefs_py_base::releases::ReleaseOutcome;
 
 /// Carries out or removes the undo plan that an earlier addition has left on this machine, if there is one.
-pub fn finish_interrupted_addition(cluster: &Cluster<'_>) -> Result<(), Error> {
+pub fn finish_interrupted_addition(cluster: &AppContext<'_>) -> Result<(), Error> {
     StoredUndoPlan::take(&cluster.installation())?
         .map_or(Ok(()), |stored| restart_if_taken_back(cluster, stored))
 }
 
 /// Carries out the undo plan if the addition was taken back, and removes it. Does nothing while the addition is under
 /// way.
-pub fn restart_if_taken_back(cluster: &Cluster<'_>, stored: StoredUndoPlan) -> Result<(), Error> {
+pub fn restart_if_taken_back(
+    cluster: &AppContext<'_>,
+    stored: StoredUndoPlan,
+) -> Result<(), Error> {
     let name = cluster.app_name;
     let undo_plan = &stored.undo_plan;
     cluster.barrier()?;
@@ -33,8 +36,9 @@ pub fn restart_if_taken_back(cluster: &Cluster<'_>, stored: StoredUndoPlan) -> R
         return Ok(stored.remove()?);
     }
     let was_approved = approval.is_some_and(|it| it.revision > undo_plan.revision);
-    let successor = if was_approved { Successor::Removed } else { Successor::None };
-    if successor == Successor::Removed {
+    let successor =
+        if was_approved { AdditionReached::Installed } else { AdditionReached::Stopped };
+    if successor == AdditionReached::Installed {
         cluster
             .observer
             .print_line(&format!("{name} does not work as it did before, so it is removed again"));
@@ -45,7 +49,7 @@ pub fn restart_if_taken_back(cluster: &Cluster<'_>, stored: StoredUndoPlan) -> R
         cluster.observer.print_line(&format!("{name} runs again as it did before"));
     }
     // If the application was never installed, the copies stay, and a repeated command overwrites them.
-    if successor == Successor::Removed
+    if successor == AdditionReached::Installed
         && let Some(kept) = undo_plan.clear_mount()?
     {
         cluster

@@ -6,8 +6,8 @@
 
 use std::path::Path;
 
-use crate::cluster::Cluster;
-use crate::definition::{Adoption, Capture, Definition, InitialContent, SERVICE};
+use crate::cluster::AppContext;
+use crate::definition::{Adoption, Definition, InitialContent, ProjectBundle, SERVICE};
 use crate::neighbours::Ties;
 use litefs_py_base::report::size;
 use litefs_py_base::text::printable;
@@ -31,7 +31,7 @@ fn describe_workload(adoption: &Adoption) -> Vec<String> {
     if let Workload::Units { units, .. } = &adoption.settings().workload {
         lines.extend(units.all().map(|unit| unit.0.clone()));
     }
-    if let Some(invocation) = adoption.capture.as_ref().map(Capture::invocation) {
+    if let Some(invocation) = adoption.bundle.as_ref().map(ProjectBundle::resolved_invocation) {
         lines.extend(invocation.files.iter().map(|file| file.display().to_string()));
         lines.extend(
             invocation.env_files.iter().map(|file| format!("the variables in {}", file.display())),
@@ -47,7 +47,7 @@ fn describe_workload(adoption: &Adoption) -> Vec<String> {
 
 /// The main part of the plan of an addition or an update. `ties` are the applications that have to run on the same
 /// machine.
-pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties) -> String {
+pub fn describe_adoption(cluster: &AppContext<'_>, adoption: &Adoption, ties: &Ties) -> String {
     let data = adoption.settings().data();
     let places = adoption.places.iter().map(|(place, content)| match content {
         InitialContent::Copy(extent) => {
@@ -57,13 +57,12 @@ pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties
         InitialContent::Empty => format!("{} (new, so it begins empty)", place.label),
     });
     // The paths that the containers only read. They are stored with the definition, instead of being replicated.
-    let frozen = adoption.capture.iter().flat_map(|capture| {
-        capture
-            .frozen()
-            .iter()
-            .map(|within| capture.invocation().directory().join(within).display().to_string())
+    let frozen = adoption.bundle.iter().flat_map(|capture| {
+        capture.frozen().iter().map(|within| {
+            capture.resolved_invocation().directory().join(within).display().to_string()
+        })
     });
-    let images = adoption.capture.iter().flat_map(Capture::images);
+    let images = adoption.bundle.iter().flat_map(ProjectBundle::images);
     let images = images.map(|(name, bytes)| match bytes {
         Some(bytes) => format!("{name} ({} to copy)", size(bytes)),
         None => format!("{name} (each machine fetches this version)"),
@@ -99,12 +98,12 @@ pub fn describe_adoption(cluster: &Cluster<'_>, adoption: &Adoption, ties: &Ties
 }
 
 /// The remarks at the end of the plan: those from the inspection, and those that follow from the kind of application.
-fn notes(cluster: &Cluster<'_>, adoption: &Adoption) -> Vec<String> {
+fn notes(cluster: &AppContext<'_>, adoption: &Adoption) -> Vec<String> {
     let mut notes: Vec<_> = adoption.notes().cloned().collect();
     notes.extend(
         adoption.dropped.iter().map(|path| format!("{} will no longer be used", path.display())),
     );
-    if adoption.capture.is_some() {
+    if adoption.bundle.is_some() {
         let by_hand =
             if adoption.settings().every_machine { "" } else { "docker compose pull and up, or " };
         notes.push(format!("the images are pinned, so an updater such as Watchtower skips them; use {by_hand}app update --pull"));

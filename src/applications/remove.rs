@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::cluster::{Cluster, block_on};
+use crate::cluster::{AppContext, block_on};
 use crate::definition::{Definition, Handback, SERVICE};
 use crate::error::Error;
 use crate::settings;
@@ -18,7 +18,7 @@ use litefs_py_guard::{ASIDE_SUFFIX, normalize};
 
 /// The plan of a removal. Making it changes nothing.
 pub struct Removal<'a> {
-    cluster: &'a Cluster<'a>,
+    cluster: &'a AppContext<'a>,
     /// The plan as text for the user. It is `None` when an interrupted removal is repeated.
     pub text: Option<String>,
     /// The approval to withdraw, or `None` if an interrupted removal has done that.
@@ -31,14 +31,14 @@ impl<'a> Removal<'a> {
     /// Plans the removal. With `copy_to`, the application will first be copied there, so that it runs without the
     /// cluster. `config_file` is the node's configuration file.
     pub fn plan(
-        cluster: &'a Cluster<'a>,
+        cluster: &'a AppContext<'a>,
         copy_to: Option<&Path>,
         config_file: &Path,
     ) -> Result<Self, Error> {
         let name = cluster.app_name;
         // An interrupted removal has withdrawn the approval, but has left the stored definitions.
         let is_withdrawn = cluster.approval()?.is_some_and(|it| it.definition.is_none());
-        if is_withdrawn && cluster.store().newest().is_some() {
+        if is_withdrawn && cluster.definition_store().newest().is_some() {
             if copy_to.is_some() {
                 let why = format!(
                     "the removal of {name} has begun, so nothing can be copied now; repeat it without --copy-to, which leaves its directory on the mount"
@@ -65,10 +65,11 @@ impl<'a> Removal<'a> {
             cluster.observer.print_line(&format!(
                 "stopping {name}; if this is interrupted, repeat the command"
             ));
-            cluster.stop()?;
+            cluster.stop_application()?;
         }
         let Some((handback, definition)) = &self.handback else { return Ok(None) };
-        let command = handback.copy(definition, &cluster.store(), &cluster.copy_progress());
+        let command =
+            handback.copy(definition, &cluster.definition_store(), &cluster.copy_progress());
         cluster.observer.progress("");
         Ok(command.inspect_err(|_| {
             cluster
@@ -88,7 +89,7 @@ impl<'a> Removal<'a> {
 
 /// Plans the copy of the application to `directory`, and returns that with the definition to copy.
 fn plan_handback(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     approval: &Approval,
     directory: &Path,
     config_file: &Path,
@@ -106,7 +107,7 @@ fn plan_handback(
 
 /// The plan as text for the user. `copy` has the directory of `--copy-to`, and the plan for that copy.
 fn describe(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     definition_id: &str,
     copy: Option<(&Path, &Handback)>,
 ) -> String {
@@ -124,7 +125,7 @@ fn describe(
     }
     // When the application was added, data on the mount may have taken the place of its own directories and files.
     let has_taken_paths = cluster
-        .store()
+        .definition_store()
         .read(definition_id)
         .is_ok_and(|it| it.mode().policy().replaces_original && !it.places.is_empty());
     if has_taken_paths && !copy_fills_usual_paths {
@@ -138,7 +139,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Waits until the machines have stopped their guards, and then removes the application's status and definitions. This
 /// also ends the undoing of a failed `app add`. Returns the application's directory, if the cluster knew one.
-pub fn await_removal(cluster: &Cluster<'_>) -> Result<Option<PathBuf>, Error> {
+pub fn await_removal(cluster: &AppContext<'_>) -> Result<Option<PathBuf>, Error> {
     let name = cluster.app_name;
     let is_installed_here = || cluster.installation().definition().is_ok();
     let is_gone_here = || !is_installed_here() || !cluster.is_service_active();
@@ -158,6 +159,6 @@ pub fn await_removal(cluster: &Cluster<'_>) -> Result<Option<PathBuf>, Error> {
             .node
             .ask(&ForgetApplication { name: name.to_owned(), timeout: Timeout::DEFAULT })?;
     }
-    cluster.store().remove()?;
+    cluster.definition_store().remove()?;
     Ok(directory)
 }

@@ -11,7 +11,7 @@
 use std::path::Path;
 
 use crate::backup;
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::error::Error;
 use crate::operation::{Operation, StartOutcome};
 use litefs_py_base::ClusterVersion;
@@ -58,7 +58,7 @@ struct Participant<'a> {
 
 impl<'a> Affected<'a> {
     /// Begins an operation for each application. Nothing is stopped yet.
-    pub fn begin(app_contexts: &'a [Cluster<'a>], status: &Status) -> Result<Self, Error> {
+    pub fn begin(app_contexts: &'a [AppContext<'a>], status: &Status) -> Result<Self, Error> {
         let mut participants = Vec::new();
         for cluster in app_contexts {
             let name = cluster.app_name;
@@ -96,7 +96,7 @@ impl<'a> Affected<'a> {
 
     /// The [notes](note_on_code) for a restore to this time.
     pub fn notes(&self, restored_ms: i64) -> Vec<String> {
-        let note = |cluster: &Cluster<'_>| {
+        let note = |cluster: &AppContext<'_>| {
             note_on_code(cluster.app_name, &cluster.history().ok()?, restored_ms)
         };
         self.participants.iter().filter_map(|it| note(it.operation.cluster)).collect()
@@ -106,7 +106,7 @@ impl<'a> Affected<'a> {
     /// [`Self::back_up`] has worked.
     pub fn stop_and_save(&self, restored_ms: i64, has_backup: bool) -> Result<(), Error> {
         for Participant { operation, .. } in &self.participants {
-            let Cluster { observer, app_name: name, .. } = operation.cluster;
+            let AppContext { observer, app_name: name, .. } = operation.cluster;
             observer.print_line(&format!("stopping {name} for the restore"));
             operation.pause()?;
         }

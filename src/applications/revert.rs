@@ -10,7 +10,7 @@
 use std::path::Path;
 
 use crate::backup::{BackedUpDirectory, REPLACING, checksum_of, excluded, has_point, list_paths};
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::definition::copy_all;
 use crate::error::Error;
 use crate::local_copy::{self, unused_failed_path};
@@ -40,7 +40,7 @@ pub(crate) fn point_before(application: &str, release: u64) -> Result<PointName,
 
 /// Keeps the failed release's data in a restore point, or else in a copy on the mount. Returns where, as text for the user.
 fn keep_failed(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     data: &Path,
     saved: Option<&SavedState>,
 ) -> Result<String, Error> {
@@ -62,7 +62,7 @@ fn keep_failed(
 
 /// Removes the restore points of the releases that have left the history.
 pub(crate) fn forget_expired(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     old_history: &ReleaseHistory,
     new_history: &ReleaseHistory,
 ) {
@@ -96,7 +96,7 @@ pub(crate) fn forget_expired(
 /// Restores the state that an operation has `saved`, and fails unless the directory then has exactly that. An operation
 /// of version 0.5 has recorded only a time, and no `saved` state.
 pub(crate) fn restore_saved_state(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     directory: &str,
     operation: &OperationStatus,
     saved: Option<&SavedState>,
@@ -114,7 +114,8 @@ pub(crate) fn restore_saved_state(
             let mut prepared = backed_up.prepare(cluster)?;
             let mount = cluster.node.mount()?;
             left_out = excluded(&mount, directory);
-            let has_written = !prepared.differences(&mount, REPLACING.removes)?.is_empty();
+            let has_written =
+                !prepared.differences(&mount, REPLACING.removes_extra_files)?.is_empty();
             let kept = if has_written && data.exists() {
                 Some(keep_failed(cluster, &data, saved)?)
             } else {
@@ -131,7 +132,7 @@ pub(crate) fn restore_saved_state(
         Some(Before::Original) | None => return Err(Error::Missing("there is no copy".to_owned())),
     };
     // Tell the user what has happened. An empty text clears the progress line.
-    let Cluster { observer, app_name: name, .. } = cluster;
+    let AppContext { observer, app_name: name, .. } = cluster;
     observer.progress("");
     if let Some(SavedState { entry, .. }) = saved {
         observer.print_line(&format!(

@@ -10,7 +10,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 
 use crate::backup::{BackedUpDirectory, Discarded, excluded};
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::definition::Definition;
 use crate::deployment::{Deployed, Deployment, Strategy};
 use crate::error::Error;
@@ -58,7 +58,7 @@ enum DataSource {
 
 /// Finds the data that the chosen release has left: in the backup, or else in a local copy on this machine.
 fn find_data(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     history: &ReleaseHistory,
     chosen: ChosenRelease<'_>,
     directory: &str,
@@ -111,7 +111,7 @@ fn follows_failed_update(history: &ReleaseHistory, has_failed_here: impl Fn(u64)
 
 /// The plan of a rollback. Making it changes nothing.
 pub struct RollbackPlan<'a> {
-    cluster: &'a Cluster<'a>,
+    cluster: &'a AppContext<'a>,
     /// The cluster's record of the definition that runs now, which is `present`.
     approval: Approval,
     present: Definition,
@@ -125,7 +125,7 @@ pub struct RollbackPlan<'a> {
 
 impl<'a> RollbackPlan<'a> {
     /// Finds the release and its data, and fails if going back to them would be unsafe.
-    pub fn plan(cluster: &'a Cluster<'a>, request: RollbackRequest) -> Result<Self, Error> {
+    pub fn plan(cluster: &'a AppContext<'a>, request: RollbackRequest) -> Result<Self, Error> {
         let name = cluster.app_name;
         let (approval, present) = cluster.await_current_definition()?;
         let history = cluster.history()?;
@@ -153,7 +153,7 @@ impl<'a> RollbackPlan<'a> {
         }
         // The present floating address stays, because an earlier one may belong to somebody else by now.
         let definition = cluster
-            .store()
+            .definition_store()
             .read(id)?
             .with_address(present.options.address, present.options.interface.as_deref());
         let settings = settings::from_definition(cluster, &definition)?;
@@ -258,7 +258,7 @@ impl<'a> RollbackPlan<'a> {
         };
         let mut deployment =
             Deployment::begin(cluster, ReleaseKind::Rollback, &self.approval, &self.present)?;
-        let store = cluster.store();
+        let store = cluster.definition_store();
         // With the present floating address, the definition may differ from the stored one. It is then stored under a
         // new id.
         let id = match &release.definition {

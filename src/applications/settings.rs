@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::definition::Definition;
 use crate::error::Error;
 use litefs_py_base::approvals::Approval;
@@ -12,7 +12,7 @@ use litefs_py_guard::{InstalledDefinition, Mode, Options, Settings, Workload, no
 
 /// The settings of a guard with these options.
 pub fn from_options(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     options: &Options,
     command: &[String],
 ) -> Result<Settings, Error> {
@@ -25,16 +25,20 @@ pub fn from_options(
 }
 
 /// The settings of the guards of a stored definition.
-pub fn from_definition(cluster: &Cluster<'_>, definition: &Definition) -> Result<Settings, Error> {
+pub fn from_definition(
+    cluster: &AppContext<'_>,
+    definition: &Definition,
+) -> Result<Settings, Error> {
     let mut settings = from_options(cluster, &definition.options, &definition.command)?;
     settings.mode = definition.mode();
-    settings.choices.files = definition.observed.iter().flat_map(|it| it.files.clone()).collect();
+    settings.path_choices.files =
+        definition.observed.iter().flat_map(|it| it.files.clone()).collect();
     Ok(settings)
 }
 
 /// The definition that this machine has installed, and the settings of its guard.
 pub fn installed(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     approval: &Approval,
     config_file: &Path,
 ) -> Result<(Definition, Settings), Error> {

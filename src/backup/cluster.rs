@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use super::error::BackupError;
 use litefs_py_base::{DatabaseName, Incarnation, Position, QuorumSet};
-use litefs_py_blocks::{Block, Content, Pin};
+use litefs_py_blocks::{Block, BlockPin, Content};
 use litefs_py_logic::cluster::{BackupClaim, BackupClaims};
 use litefs_py_store::PageSet;
 
@@ -51,8 +51,7 @@ pub struct Committed {
     /// Whether the log has *records* that the tree lacks. A record is a change of a file that goes into the log at
     /// once, and into the tree only later. The other databases may then be ahead of the tree, so that a restored row
     /// could name a missing file.
-    // RENAME lacks_records -> tree_is_behind_log
-    pub lacks_records: bool,
+    pub tree_is_behind_log: bool,
 }
 
 /// A guard that holds back new commits. The leader puts no transaction into its log until all clones of it are dropped,
@@ -67,7 +66,7 @@ pub struct BlockList {
     /// that is published after it a higher number.
     pub last_number: i64,
     /// Keeps this node from deleting the blocks for as long as the list lives.
-    pub pin: Pin,
+    pub pin: BlockPin,
 }
 
 /// What the backup needs of the cluster.
@@ -107,8 +106,7 @@ pub trait Cluster: Send + Sync {
 
     /// Asks a quorum whether this node still leads, and waits until it has applied all that is committed. Returns the
     /// claims of this cluster's leaders that the quorum knows.
-    // RENAME confirm -> confirm_and_read_claims
-    fn confirm(&self) -> Result<BackupClaims, BackupError>;
+    fn confirm_and_read_claims(&self) -> Result<BackupClaims, BackupError>;
 
     /// Generates a claim, and stores it on a quorum.
     fn new_claim(&self) -> Result<BackupClaim, BackupError>;

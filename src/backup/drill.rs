@@ -43,14 +43,11 @@ pub type BlockLister<'a> = &'a dyn Fn(&Path) -> std::io::Result<Vec<(i64, Block)
 
 /// How a drill finds the blocks, and how much it reads.
 #[derive(Clone, Copy)]
-// RENAME BlockCheck -> DrillOptions
-pub struct BlockCheck<'a> {
-    // RENAME list -> list_blocks
-    pub list: BlockLister<'a>,
+pub struct DrillOptions<'a> {
+    pub list_blocks: BlockLister<'a>,
     /// Whether every block and every kept copy is read, as for `litefs-py backup drill`. That includes those that
     /// earlier drills have read, and the blocks that only earlier states use.
-    // RENAME reads_all -> is_exhaustive
-    pub reads_all: bool,
+    pub is_exhaustive: bool,
 }
 
 /// The result of one drill.
@@ -58,8 +55,7 @@ pub struct BlockCheck<'a> {
 pub struct DrillFindings {
     /// Whether the drill was of all databases, and not of a selection.
     #[serde(rename = "is_of_all")]
-    // RENAME is_of_all -> covers_all_databases
-    pub is_of_all: bool,
+    pub covers_all_databases: bool,
     /// How many databases were restored and found intact.
     pub proven: usize,
     /// What went wrong first.
@@ -96,9 +92,10 @@ pub fn drill(
     only: Option<&BTreeSet<DatabaseName>>,
     scratch: &Path,
     position_of: &dyn Fn(&DatabaseName) -> Option<Position>,
-    options: BlockCheck<'_>,
+    options: DrillOptions<'_>,
 ) -> DrillFindings {
-    let mut findings = DrillFindings { is_of_all: only.is_none(), ..DrillFindings::default() };
+    let mut findings =
+        DrillFindings { covers_all_databases: only.is_none(), ..DrillFindings::default() };
     let moment = find_and_check_moment(target, catalog, &mut findings);
     let tree_blocks = Vec::new();
     let mut drill =
@@ -106,12 +103,12 @@ pub fn drill(
     drill.check_databases(only);
 
     let Drill { tree_blocks, mut findings, .. } = drill;
-    if findings.is_of_all
+    if findings.covers_all_databases
         && let Err(error) = check_kept_copies(target, catalog, options, &mut findings)
     {
         findings.note_failure(format!("a kept state cannot be restored: {error}"));
     }
-    if options.reads_all
+    if options.is_exhaustive
         && findings.failure.is_none()
         && let Err(error) = check_earlier_blocks(target, &tree_blocks)
     {
@@ -126,7 +123,7 @@ struct Drill<'a> {
     catalog: &'a Catalog,
     scratch: &'a Path,
     position_of: &'a dyn Fn(&DatabaseName) -> Option<Position>,
-    options: BlockCheck<'a>,
+    options: DrillOptions<'a>,
     moment: Option<Moment>,
     /// The blocks that the restored tree uses, with their numbers.
     tree_blocks: Vec<(i64, Block)>,
@@ -179,10 +176,10 @@ impl Drill<'_> {
             return Err(target.damaged(&line.directory(name), why));
         }
         let restored = ScratchCopy::download(target, &plan, self.scratch)?;
-        if line.has_blocks {
-            self.tree_blocks = (self.options.list)(restored.path())
+        if line.uses_blocks {
+            self.tree_blocks = (self.options.list_blocks)(restored.path())
                 .map_err(io_at("reading the blocks of", restored.path()))?;
-            let cursor = if self.options.reads_all {
+            let cursor = if self.options.is_exhaustive {
                 DrillCursor::default()
             } else {
                 catalog.summary.drill_cursor
@@ -268,12 +265,12 @@ fn check_blocks(
         return Ok(());
     }
     let mut damage = None;
-    if findings.is_of_all {
+    if findings.covers_all_databases {
         let stored = stored_blocks(target)?;
         let missing = blocks.iter().find(|(_, block)| !stored.contains(&block_name(target, block)));
         damage = missing.map(|(_, block)| missing_block(target, block));
     }
-    let (chosen, cursor) = choose_blocks(blocks, cursor, findings.is_of_all);
+    let (chosen, cursor) = choose_blocks(blocks, cursor, findings.covers_all_databases);
     for block in chosen {
         match read_block(target, &block) {
             Err(error) if error.is_damage() => {
@@ -322,7 +319,7 @@ fn choose_blocks(
 fn check_kept_copies(
     target: &Target,
     catalog: &Catalog,
-    options: BlockCheck<'_>,
+    options: DrillOptions<'_>,
     findings: &mut DrillFindings,
 ) -> Result<(), BackupError> {
     if catalog.summary.kept.is_empty() {
@@ -333,8 +330,8 @@ fn check_kept_copies(
     let stored_block_ids: BTreeSet<_> =
         stored_blocks(target)?.iter().filter_map(|name| Block::id_in(name)).collect();
     // The number of the day since 1970, which selects the copy to read.
-    let day =
-        (catalog.summary.midnight_ms.unwrap_or_default() / (24 * HOUR_MS)).unsigned_abs() as usize;
+    let day = (catalog.summary.last_handled_midnight_ms.unwrap_or_default() / (24 * HOUR_MS))
+        .unsigned_abs() as usize;
     let mut damage = None;
     for (name, history) in catalog.databases() {
         for (index, copy) in history.copies.iter().enumerate() {
@@ -343,7 +340,7 @@ fn check_kept_copies(
             // Trying to read a missing file produces the error that reports it.
             let is_missing = !stored_files.contains(&format!("{}.ltx", content.file));
             // A damaged copy cannot be uploaded again, so the scheduled drills report it only once.
-            if options.reads_all || ((is_todays_turn || is_missing) && !content.is_damaged) {
+            if options.is_exhaustive || ((is_todays_turn || is_missing) && !content.is_damaged) {
                 match read_kept_copy(target, content, copy.position) {
                     Err(error) if error.is_damage() => {
                         findings.damaged_copies.push((name.clone(), content.file.clone()));
@@ -353,7 +350,7 @@ fn check_kept_copies(
                 }
             }
             // Missing blocks are also reported only once.
-            if options.reads_all || !content.lacks_blocks {
+            if options.is_exhaustive || !content.lacks_blocks {
                 match check_copy_has_blocks(target, content, &stored_block_ids) {
                     Err(error) if error.is_damage() => {
                         findings.incomplete_copies.push(content.file.clone());

@@ -58,8 +58,7 @@ pub enum BackupError {
          overwrite each other; use NFS, SMB or a bucket, for example through rclone serve s3",
         path.display()
     )]
-    // RENAME NoExclusiveName -> NoAtomicCreate
-    NoExclusiveName { path: PathBuf },
+    NoAtomicCreate { path: PathBuf },
     /// The catalog was last written by a leader that this cluster does not know.
     #[error(
         "{place} has the backup of another cluster, named {name:?}, or this cluster was rolled back; {TAKE_OVER}"
@@ -71,8 +70,7 @@ pub enum BackupError {
     )]
     Fork { place: String },
     #[error("{place} belongs to the cluster that this one was restored from, {why}; {TAKE_OVER}")]
-    // RENAME OriginalLives -> OriginalStillRuns
-    OriginalLives { place: String, why: String },
+    OriginalStillRuns { place: String, why: String },
     #[error(
         "{place} holds a backup by Litestream {version}; litefs-py needs a directory of its own"
     )]
@@ -80,16 +78,14 @@ pub enum BackupError {
     #[error("{place} has no backup by litefs-py; check the URL")]
     NoCatalog { place: String },
     #[error("{place} was written by a later version of litefs-py; upgrade this one")]
-    // RENAME Newer -> WrittenByNewerVersion
-    Newer { place: String },
+    WrittenByNewerVersion { place: String },
     /// This leader is no longer the catalog's writer.
     #[error("another node has claimed {place}, or its catalog is gone")]
     Displaced { place: String },
 
     // Writing a backup.
     #[error("the backup waits for a quorum: {0}")]
-    // RENAME NoMajority -> NoQuorum
-    NoMajority(String),
+    NoQuorum(String),
     #[error("no quorum has clocks within 10 s of each other; set the clocks (NTP)")]
     ClocksApart,
     #[error(
@@ -147,8 +143,7 @@ pub enum BackupError {
     )]
     NameTaken(String),
     #[error("there is no restore point named {0:?}; litefs-py backup list shows them")]
-    // RENAME NoName -> UnknownRestorePoint
-    NoName(String),
+    UnknownRestorePoint(String),
 }
 
 /// Why the state that the backup has for a time is not the one that the cluster had then.

@@ -32,7 +32,7 @@ pub use cluster::{
     BlockList, ChangeTracker, Cluster, Committed, DatabaseVersion, Pause, ReadTransaction,
     agreed_offset_ms,
 };
-pub use drill::{BlockCheck, DrillFindings, drill};
+pub use drill::{DrillFindings, DrillOptions, drill};
 pub use error::{BackupError, Shortfall};
 pub use layout::{Catalog, KeptState, Moment, read_block};
 pub use litefs_py_logic::cluster::{BackupClaim, BackupClaims};

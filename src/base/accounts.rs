@@ -18,12 +18,11 @@ const DYNAMIC_NUMBERS: RangeInclusive<u32> = 61_184..=65_519;
 const NOBODY: u32 = 65_534;
 
 /// The first number of a person's account (`login.defs(5)`).
-// RENAME FIRST_PERSON -> FIRST_HUMAN_UID
-pub const FIRST_PERSON: u32 = 1000;
+pub const FIRST_HUMAN_UID: u32 = 1000;
 
 /// A package makes an account with one of these numbers for its own service. The lower ones, such as that of `www-data`, are
 /// on every machine, and unrelated services share them (Debian Policy, 9.2.2).
-pub const PACKAGE_ACCOUNT_NUMBERS: std::ops::Range<u32> = 100..FIRST_PERSON;
+pub const PACKAGE_ACCOUNT_NUMBERS: std::ops::Range<u32> = 100..FIRST_HUMAN_UID;
 
 /// The users or the groups of this machine (passwd(5), group(5)).
 pub struct Accounts(Vec<Account>);
@@ -69,7 +68,10 @@ impl Accounts {
 
     /// The home directories of the users from [`FIRST_HUMAN_UID`] on, which includes `nobody`.
     pub fn homes_of_persons(&self) -> impl Iterator<Item = &PathBuf> {
-        self.0.iter().filter(|account| account.number >= FIRST_PERSON).map(|account| &account.home)
+        self.0
+            .iter()
+            .filter(|account| account.number >= FIRST_HUMAN_UID)
+            .map(|account| &account.home)
     }
 
     pub fn home_of(&self, number: u32) -> Option<&PathBuf> {
@@ -82,8 +84,7 @@ impl Accounts {
 
     /// Finds the account with this number. Returns `None` also for root, nobody and systemd's dynamic users, whose
     /// numbers need no translation between machines.
-    // RENAME numbered -> translatable
-    pub fn numbered(&self, number: u32) -> Option<&Account> {
+    pub fn translatable(&self, number: u32) -> Option<&Account> {
         let is_fixed = number == 0 || number == NOBODY || DYNAMIC_NUMBERS.contains(&number);
         if is_fixed {
             return None;
@@ -93,7 +94,10 @@ impl Accounts {
 
     /// Returns the names of these numbers, and skips those that [`Self::translatable`] does not find.
     pub fn names_of(&self, numbers: impl IntoIterator<Item = u32>) -> BTreeSet<String> {
-        numbers.into_iter().filter_map(|number| Some(self.numbered(number)?.name.clone())).collect()
+        numbers
+            .into_iter()
+            .filter_map(|number| Some(self.translatable(number)?.name.clone()))
+            .collect()
     }
 
     /// Returns the number of each of these names that this machine knows.

@@ -53,8 +53,7 @@ pub fn iso8601_basic(ms: i64) -> String {
 
 /// Formats seconds since 1970 as `2026-11-28 22:43:37 UTC`.
 #[must_use]
-// RENAME utc_seconds -> format_utc_seconds
-pub fn utc_seconds(seconds: u64) -> String {
+pub fn format_utc_seconds(seconds: u64) -> String {
     let ms = i64::try_from(seconds.saturating_mul(1000)).unwrap_or(i64::MAX);
     format!("{} UTC", whole_seconds(civil_time_at(ms, Offset::UTC), ' '))
 }
@@ -72,8 +71,7 @@ pub fn format_duration(seconds: u64) -> String {
 
 /// Formats milliseconds since 1970 as `2026-11-28 23:43:37.123 +01:00`. A whole second has no fraction.
 #[must_use]
-// RENAME with_offset -> format_with_offset
-pub fn with_offset(ms: i64, offset: Offset) -> String {
+pub fn format_with_offset(ms: i64, offset: Offset) -> String {
     let at = civil_time_at(ms, offset);
     let fraction = match at.millisecond() {
         0 => String::new(),
@@ -187,8 +185,11 @@ mod tests {
     #[test]
     fn the_limits_of_the_calendar_are_formatted_and_parsed() {
         assert_eq!(utc(i64::MIN), "-9999-01-01 00:00:00.000Z");
-        assert_eq!(with_offset(i64::MAX, Offset::constant(1)), "9999-12-31 23:59:59.999 +01:00");
-        assert_eq!(utc_seconds(u64::MAX), "9999-12-31 23:59:59 UTC");
+        assert_eq!(
+            format_with_offset(i64::MAX, Offset::constant(1)),
+            "9999-12-31 23:59:59.999 +01:00"
+        );
+        assert_eq!(format_utc_seconds(u64::MAX), "9999-12-31 23:59:59 UTC");
         assert_eq!(parse_utc("9999-12-31 23:59:59.999"), Some(253_402_300_799_999));
         assert_eq!(parse_utc("1970-01-01 00:00 +01"), Some(-3_600_000));
         assert_eq!(parse_utc("1969-12-31"), None);
@@ -201,9 +202,9 @@ mod tests {
         let offset = parse_offset("-03:30").unwrap();
         assert_eq!(rfc3339(ms), "2026-01-05T09:03:07.040Z");
         assert_eq!(iso8601_basic(ms), "20260105T090307Z");
-        assert_eq!(utc_seconds(ms.cast_unsigned() / 1000), "2026-01-05 09:03:07 UTC");
-        assert_eq!(with_offset(ms, offset), "2026-01-05 05:33:07.040 -03:30");
-        assert_eq!(with_offset(ms - 40, offset), "2026-01-05 05:33:07 -03:30");
+        assert_eq!(format_utc_seconds(ms.cast_unsigned() / 1000), "2026-01-05 09:03:07 UTC");
+        assert_eq!(format_with_offset(ms, offset), "2026-01-05 05:33:07.040 -03:30");
+        assert_eq!(format_with_offset(ms - 40, offset), "2026-01-05 05:33:07 -03:30");
     }
 
     #[test]

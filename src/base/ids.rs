@@ -61,14 +61,13 @@ impl Incarnation {
     /// name, that replaces them, and the pages that are equal are not transferred again.
     ///
     /// No real database has the incarnation 0, because entry 0 is the one that founds the Raft group.
-    // RENAME UNNAMED -> UNASSIGNED
-    pub const UNNAMED: Self = Self(0);
+    pub const UNASSIGNED: Self = Self(0);
 
     /// Whether local files of this incarnation belong to another database than that of `current`. They must then be
     /// moved out of the way, and not overwritten.
     #[must_use]
     pub fn conflicts_with(self, current: Self) -> bool {
-        self != current && self != Self::UNNAMED
+        self != current && self != Self::UNASSIGNED
     }
 }
 

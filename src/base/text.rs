@@ -72,8 +72,7 @@ pub fn default_section(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The lines that are neither empty nor comments, without the white space around them.
-// RENAME lines -> content_lines
-pub fn lines(text: &str) -> impl Iterator<Item = &str> {
+pub fn content_lines(text: &str) -> impl Iterator<Item = &str> {
     let trimmed = text.split(['\r', '\n']).map(|line| line.trim_matches(is_padding));
     trimmed.filter(|line| !line.is_empty() && !line.starts_with('#'))
 }
@@ -103,7 +102,7 @@ pub fn value(line: &str) -> &str {
 
 /// The names and values of the lines `NAME=VALUE`, which may begin with `export`.
 pub fn assignments(text: &str) -> impl Iterator<Item = (&str, &str)> {
-    lines(text).filter_map(|line| {
+    content_lines(text).filter_map(|line| {
         let (name, rest) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
         Some((name.trim_matches(is_padding), value(rest)))
     })
@@ -142,7 +141,7 @@ pub fn key(bytes: &[u8]) -> Result<String, TokenTextError> {
 
 /// Returns the only line that is no comment, or the whole text if there is none. Fails if there are several.
 fn only_line(text: &str) -> Result<&str, TokenTextError> {
-    let mut lines = lines(text);
+    let mut lines = content_lines(text);
     let line = lines.next().unwrap_or(text.trim_matches(is_padding));
     if lines.next().is_some() { Err(TokenTextError::Lines) } else { Ok(line) }
 }

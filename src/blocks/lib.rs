@@ -19,7 +19,7 @@ mod wire;
 
 pub use block::{BLOCK_BYTES, Block, BlockId, CHUNK_BYTES, Content, PIECE_BYTES};
 pub use error::{Absence, BlockError};
-pub use replication::Quorums;
-pub use shared::{Blocks, Pin};
+pub use replication::FetchSources;
+pub use shared::{BlockPin, Blocks};
 pub use store::{BlockStore, GROUP_IDS, RESERVE_BYTES, reserve_on};
 pub use wire::Released;

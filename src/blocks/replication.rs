@@ -38,8 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The nodes that [`Blocks::fetch`] asks for a block, and the voters among which it needs a quorum to call it lost.
 #[derive(Debug, Clone)]
-// RENAME Quorums -> FetchSources
-pub struct Quorums {
+pub struct FetchSources {
     /// All members but this node.
     pub others: Vec<NodeId>,
     /// The voters, without any vote that a witness has lent, because that says nothing about the other node's blocks.
@@ -189,7 +188,7 @@ impl Blocks {
     pub async fn fetch(
         self: &Arc<Self>,
         block: Block,
-        quorums: Quorums,
+        quorums: FetchSources,
     ) -> Result<Content, BlockError> {
         let this = Arc::clone(self);
         self.on_runtime(async move {
@@ -226,7 +225,11 @@ impl Blocks {
     ///
     /// If none has it, the error is `Unreachable` as long as too few nodes have answered to call the block lost.
     /// Otherwise it is `Lost`, or the backup's own error.
-    async fn find(self: &Arc<Self>, block: Block, quorums: Quorums) -> Result<Content, BlockError> {
+    async fn find(
+        self: &Arc<Self>,
+        block: Block,
+        quorums: FetchSources,
+    ) -> Result<Content, BlockError> {
         if let Some(content) =
             self.on_disk(move |this| Ok(this.store.read_from_old_data(&block))).await?
         {
@@ -251,7 +254,10 @@ impl Blocks {
         // it now, a copy has been destroyed, and the block counts as lost. It does so too if the only nodes that have not
         // answered are being removed.
         let counts_as_lost = quorums.voters.is_met(|node| lacking.contains(&node))
-            || quorums.others.iter().all(|node| lacking.contains(node) || self.is_given_up(*node));
+            || quorums
+                .others
+                .iter()
+                .all(|node| lacking.contains(node) || self.is_unreachable_and_leaving(*node));
         match self.on_disk(from_backup).await {
             Ok(Some(content)) => Ok(content),
             Ok(None) | Err(BlockError::Backup { .. }) if !counts_as_lost => {
@@ -266,7 +272,7 @@ impl Blocks {
     /// `None` if the node does not answer, or runs a version without blocks.
     pub async fn progress_of(self: &Arc<Self>, node: NodeId) -> Option<i64> {
         if node == self.own_id {
-            return Some(self.progress.load(Ordering::Acquire));
+            return Some(self.complete_up_to.load(Ordering::Acquire));
         }
         let peer = self.peer(node);
         match self.runtime.spawn(async move { peer.ask(&Request::Progress, None).await }).await {

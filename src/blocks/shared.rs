@@ -31,16 +31,14 @@ const FETCH_LOCKS: usize = 61;
 pub type BackupReader = Box<dyn Fn(&Block) -> Result<Option<Content>, BlockError> + Send + Sync>;
 
 /// A sorted list of blocks that this node does not delete until the last clone of the list is dropped.
-// RENAME Pin -> BlockPin
-pub type Pin = Arc<Vec<BlockId>>;
+pub type BlockPin = Arc<Vec<BlockId>>;
 
 /// The blocks of one node, with its connections to the other nodes and to the backup.
 pub struct Blocks {
     pub store: BlockStore,
     /// Blocks are numbered in the order in which files first use them. This node has every block up to this number,
     /// except those that are lost.
-    // RENAME progress -> complete_up_to
-    pub progress: AtomicI64,
+    pub complete_up_to: AtomicI64,
     /// Reads from the backup a block that no node can provide. It is set once, after this object is made.
     pub backup: OnceLock<BackupReader>,
     pub(super) own_id: NodeId,
@@ -70,7 +68,7 @@ impl Blocks {
     ) -> Arc<Self> {
         Arc::new(Self {
             store: BlockStore::new(directory),
-            progress: AtomicI64::new(0),
+            complete_up_to: AtomicI64::new(0),
             backup: OnceLock::new(),
             own_id,
             runtime,
@@ -97,8 +95,7 @@ impl Blocks {
 
     /// Whether an operator is removing `node`, and `node` cannot be reached. The blocks that only that node has then count
     /// as lost.
-    // RENAME is_given_up -> is_unreachable_and_leaving
-    pub(super) fn is_given_up(&self, node: NodeId) -> bool {
+    pub(super) fn is_unreachable_and_leaving(&self, node: NodeId) -> bool {
         self.leaving.lock().contains(&node) && !self.links.reaches(node.0)
     }
 
@@ -141,7 +138,7 @@ impl Blocks {
     }
 
     /// Keeps these blocks on this node's disk until the result is dropped.
-    pub fn pin(&self, mut ids: Vec<BlockId>) -> Pin {
+    pub fn pin(&self, mut ids: Vec<BlockId>) -> BlockPin {
         ids.sort_unstable();
         let pin = Arc::new(ids);
         let mut pins = self.pins.lock();

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use tokio::runtime::Handle;
 
 use crate::wire::{Answer, Request};
-use crate::{Block, BlockError, BlockStore, Blocks, CHUNK_BYTES, Content, Quorums};
+use crate::{Block, BlockError, BlockStore, Blocks, CHUNK_BYTES, Content, FetchSources};
 use litefs_py_base::{NodeId, QuorumSet};
 use litefs_py_raft::testing::{TestLinks, streams};
 
@@ -93,7 +93,7 @@ impl Cluster {
     }
 
     async fn fetch(&self) -> Result<(), BlockError> {
-        let quorums = Quorums { others: OTHERS.into(), voters: voters() };
+        let quorums = FetchSources { others: OTHERS.into(), voters: voters() };
         let content = self.nodes[0].fetch(self.block, quorums).await?;
         assert!(content.chunks == self.content.chunks && self.holders()[0]);
         Ok(())
@@ -193,7 +193,7 @@ async fn a_copy_that_was_set_aside_is_adopted_only_if_it_is_the_better_one() {
 #[tokio::test]
 async fn the_progress_of_a_silent_node_is_unknown() {
     let cluster = Cluster::start();
-    cluster.nodes[1].progress.store(7, Ordering::Release);
+    cluster.nodes[1].complete_up_to.store(7, Ordering::Release);
     assert_eq!(cluster.nodes[0].progress_of(NodeId(2)).await, Some(7));
     cluster.stop(2);
     assert_eq!(cluster.nodes[0].progress_of(NodeId(2)).await, None);

@@ -244,7 +244,7 @@ impl Blocks {
                 return send(stream, &answer, None).await;
             }
             Request::Progress => {
-                let answer = Answer::Progress(self.progress.load(Ordering::Acquire));
+                let answer = Answer::Progress(self.complete_up_to.load(Ordering::Acquire));
                 return send(stream, &answer, None).await;
             }
         };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::output::{json, print};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Failure, block_on};
 use litefs_py_api::requests::{Barrier, Timeout};
 use litefs_py_config::parse_duration;
@@ -12,7 +12,7 @@ use litefs_py_config::parse_duration;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// How long to wait, such as 5s. The maximum is 60s.
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     timeout: Duration,

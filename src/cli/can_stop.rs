@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::output::{eprint_line, json, print};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Exit, Failure, block_on};
 use crate::progress::StatusLine;
 use litefs_py_api::requests::CanStop;
@@ -23,7 +23,7 @@ pub struct Args {
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,

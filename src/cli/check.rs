@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::output::{eprint_line, json, print, table};
 use super::progress::Progress;
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Exit, Failure, block_on, mount_path};
 use litefs_py_api::Client;
 use litefs_py_api::requests::{
@@ -25,7 +25,7 @@ pub struct Args {
     #[arg(value_name = "NAME")]
     names: Vec<PathBuf>,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,

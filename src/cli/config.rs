@@ -13,14 +13,16 @@ use serde_json::Value;
 
 use super::config_file::{load_config, read_file};
 use super::output::{eprint_line, json, print, table};
-use super::target::{ConfigFile, Target};
+use super::target::{ConfigFile, NodeArgs};
 use super::{CONFIG_PATH, Exit, Failure, block_on, doctor};
 use litefs_py_api::requests::GetConfig;
 use litefs_py_api::requests::{ChangeConfig, ConfigPatch, GetStatus, Json};
 use litefs_py_base::engine::{SafetyLevel, Status};
 use litefs_py_base::report::doctor::{Check, State};
 use litefs_py_base::text;
-use litefs_py_config::{self as config, Format, SecretUrl, flat, hide_tokens, is_shared, patch_of};
+use litefs_py_config::{
+    self as config, Format, SecretUrl, flatten_settings, hide_tokens, is_shared, patch_of,
+};
 use litefs_py_litefs::{ImportOptions, import_config};
 use litefs_py_node::setup::named_files;
 
@@ -50,7 +52,7 @@ enum Command {
     /// survives restarts, and `null` undoes it.
     Set {
         #[command(flatten)]
-        target: Target,
+        target: NodeArgs,
         /// The setting, such as `write.lock_wait`.
         key: String,
         /// The new value, such as 20ms. Write a list in JSON. A single URL needs no list.
@@ -62,7 +64,7 @@ enum Command {
     /// Show which settings of the running node differ from its file.
     Diff {
         #[command(flatten)]
-        target: Target,
+        target: NodeArgs,
         /// Print JSON.
         #[arg(long)]
         json: bool,
@@ -165,7 +167,7 @@ fn check_file(file: &Path, text_only: bool) -> Result<&'static str, Failure> {
     }
     // If a node runs with this file, its problems with the backup and with settings are shown too. They need not be the
     // file's fault, so they do not change the exit code.
-    let status = Target::for_config(file).send_blocking(&GetStatus {}).ok();
+    let status = NodeArgs::for_config(file).send_blocking(&GetStatus {}).ok();
     let mut node_checks = status.map_or_default(|status| doctor::cluster::inspect(&status));
     node_checks.retain(|check| matches!(&*check.name, "backup" | "settings"));
     for check in file_checks.iter().chain(&node_checks).filter(|check| check.state != State::Fine) {
@@ -232,7 +234,12 @@ fn parse_setting(key: &str, text: &str) -> Result<Value, Failure> {
 }
 
 /// Changes a setting, on all nodes if `everywhere`. Returns the table of what differs from the file afterwards.
-async fn set(target: &Target, key: &str, text: &str, everywhere: bool) -> Result<String, Failure> {
+async fn set(
+    target: &NodeArgs,
+    key: &str,
+    text: &str,
+    everywhere: bool,
+) -> Result<String, Failure> {
     let value = parse_setting(key, text)?;
     let sets_heartbeat = key == "heartbeat" && !value.is_null();
     let client = target.client().await?;
@@ -315,15 +322,15 @@ struct Difference {
 
 /// Compares the running configuration with the file. If the node is on this machine, the file is read again, so that
 /// edits since the node's start show up. Otherwise the node reports what it has read.
-async fn differences(target: &Target) -> Result<Vec<Difference>, Failure> {
+async fn differences(target: &NodeArgs) -> Result<Vec<Difference>, Failure> {
     let view = target.send(&GetConfig {}).await?;
     let file = match target.file().await? {
         Some(path) => serde_json::to_value(load_config(&path)?).unwrap_or_default(),
         None => view.file.clone(),
     };
     // `flat` maps each dotted key, such as `write.lock_wait`, to its value.
-    let file = flat(&file);
-    let running = flat(&view.running);
+    let file = flatten_settings(&file);
+    let running = flatten_settings(&view.running);
     let keys = file.keys().chain(running.keys()).collect::<BTreeSet<_>>();
     let value_in =
         |values: &BTreeMap<String, Value>, key| values.get(key).cloned().unwrap_or_default();
@@ -351,7 +358,7 @@ async fn differences(target: &Target) -> Result<Vec<Difference>, Failure> {
 }
 
 /// Formats the differences between the running configuration and the file as a table.
-async fn differences_table(target: &Target) -> Result<String, Failure> {
+async fn differences_table(target: &NodeArgs) -> Result<String, Failure> {
     let differing = differences(target).await?;
     if differing.is_empty() {
         return Ok("the running settings match the file\n".to_owned());

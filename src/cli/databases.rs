@@ -1,7 +1,7 @@
 //! `litefs-py databases`: lists the databases, as this node has applied them.
 
 use super::output::{json, print};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Failure, block_on, views};
 use litefs_py_api::requests::ListDatabases;
 
@@ -9,7 +9,7 @@ use litefs_py_api::requests::ListDatabases;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,

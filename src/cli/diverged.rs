@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::export::{NewFile, download};
 use super::output::{format_duration, json, print, size, table};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Failure, block_on, mount_path};
 use litefs_py_api::requests::{DropDiverged, ExportDiverged, ListDiverged};
 use litefs_py_base::DatabaseName;
@@ -39,7 +39,7 @@ enum Command {
 #[derive(Debug, clap::Args)]
 struct ListArgs {
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -60,7 +60,7 @@ struct ExportArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -72,7 +72,7 @@ struct DropArgs {
     #[arg(value_name = "ID")]
     id: String,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
 }
 
 /// The result of `diverged export`, as `--json` prints it.

@@ -16,7 +16,7 @@ use tokio::signal::unix::SignalKind;
 
 use super::output::{json, print, size};
 use super::progress::Progress;
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Exit, Failure, block_on, mount_path};
 use crate::runtime::listen_for;
 use litefs_py_api::requests::{ExportDatabase, POSITION, SqliteFile, Timeout};
@@ -45,7 +45,7 @@ pub struct Args {
     timeout: Duration,
     // The node to ask.
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,

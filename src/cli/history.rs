@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::output::{format_duration, json, print, table, utc};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Failure, block_on};
 use litefs_py_api::requests::{ListIncidents, ListLeaderChanges};
 use litefs_py_base::console::Incident;
@@ -12,7 +12,7 @@ use litefs_py_base::console::Incident;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// Print the changes of the leader as JSON.
     #[arg(long)]
     json: bool,

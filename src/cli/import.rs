@@ -16,7 +16,7 @@ use hyper::StatusCode;
 
 use super::output::{eprint_line, json, print, size};
 use super::progress::Progress;
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Exit, Failure, block_on, mount_path};
 use litefs_py_api::Client;
 use litefs_py_api::requests::{BeginBody, BeginImport, ForgetImport, ImportPiece, Json};
@@ -43,7 +43,7 @@ pub struct Args {
     #[arg(long, value_name = "NAME", conflicts_with = "name")]
     database: Option<PathBuf>,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,

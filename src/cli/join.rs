@@ -25,7 +25,7 @@ use litefs_py_config::{self as config, Config, EngineKind, Member};
 use litefs_py_guard::normalize;
 use litefs_py_mesh::{
     Admission, CLOCK_SKEW_WARNING_MS, Ca, CaError, JoinAnswer, JoinError, JoinRequest, JoinToken,
-    ask_to_join, request_certificate, write_private, write_public,
+    ask_to_join, new_key_and_request, write_private, write_public,
 };
 use litefs_py_node::{DataDirectory, DataDirectoryError, founding_file};
 
@@ -160,7 +160,7 @@ pub fn found_cluster(
     let tls = config.mesh.tls.clone();
     let ca_key = tls.ca.with_file_name("ca.key");
     let ca = Ca::create(cluster).map_err(|error| certificate_failure(&error))?;
-    let (key_pem, request) = request_certificate().map_err(|error| certificate_failure(&error))?;
+    let (key_pem, request) = new_key_and_request().map_err(|error| certificate_failure(&error))?;
     let (chain_pem, _) = ca
         .sign(&setup.name, &request, tls.validity)
         .map_err(|error| certificate_failure(&error))?;
@@ -225,7 +225,7 @@ pub fn join_cluster(
         return Err(Failure::new(Exit::Usage, why));
     }
     let (key_pem, request_pem) =
-        request_certificate().map_err(|error| certificate_failure(&error))?;
+        new_key_and_request().map_err(|error| certificate_failure(&error))?;
     let mut request = JoinRequest {
         token_id: token.id.clone(),
         secret: token.secret(),
@@ -328,7 +328,7 @@ fn read_token_input(mut input: impl BufRead, is_terminal: bool) -> std::io::Resu
     let mut bytes = Vec::new();
     input.take(TOKEN_FILE_BYTES_MAX).read_to_end(&mut bytes)?;
     let text = text::decode(&bytes).map_err(std::io::Error::other)?;
-    Ok(text::lines(&text).map(text::value).collect())
+    Ok(text::content_lines(&text).map(text::value).collect())
 }
 
 /// How many times the list of servers is tried. Each request has the same public key, so that a node whose answer was

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use super::Failure;
 use super::output::{eprint_line, print};
-use super::target::Target;
+use super::target::NodeArgs;
 use litefs_py_api::requests::CreateLogin;
 use litefs_py_base::console::Login;
 
@@ -12,7 +12,7 @@ use litefs_py_base::console::Login;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {

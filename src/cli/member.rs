@@ -7,7 +7,7 @@
 
 use super::output::{eprint_line, json, or_dash, print, table};
 use super::progress::while_showing;
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Failure, can_stop};
 use litefs_py_api::Request;
 use litefs_py_api::requests::{
@@ -83,7 +83,7 @@ struct Named {
 #[derive(Debug, clap::Args)]
 pub struct CommonArgs {
     #[command(flatten)]
-    pub target: Target,
+    pub target: NodeArgs,
     /// Print JSON.
     #[arg(long)]
     pub json: bool,

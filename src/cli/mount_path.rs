@@ -3,13 +3,13 @@
 use std::path::{Component, Path, PathBuf};
 
 use super::dev::machine_of;
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Exit, Failure};
 use litefs_py_base::DatabaseName;
 use litefs_py_guard::normalize;
 
 /// Returns a path that the user gave relative to the mount. It is empty for the top directory.
-pub fn within(given: &Path, target: &Target) -> Result<PathBuf, Failure> {
+pub fn within(given: &Path, target: &NodeArgs) -> Result<PathBuf, Failure> {
     let wrong = |why: &str| {
         let advice = "write it as it is within the mount, such as shop/app.db";
         Failure::new(Exit::Usage, format!("the path {:?} {why}; {advice}", given.to_string_lossy()))
@@ -21,7 +21,7 @@ pub fn within(given: &Path, target: &Target) -> Result<PathBuf, Failure> {
         return Err(wrong("has .. in it"));
     }
     let path = if given.is_absolute() && given != Path::new("/") {
-        let config = target.settings().map_err(|failure| {
+        let config = target.running_or_file_config().map_err(|failure| {
             wrong(&format!("is absolute, and the mount is unknown ({})", failure.message))
         })?;
         let mounts = machine_of(&config).map_or(vec![config.mount.path], |dev| dev.mounts);
@@ -33,7 +33,7 @@ pub fn within(given: &Path, target: &Target) -> Result<PathBuf, Failure> {
 }
 
 /// Returns the name of the database at a path that the user gave.
-pub fn database(given: &Path, target: &Target) -> Result<DatabaseName, Failure> {
+pub fn database(given: &Path, target: &NodeArgs) -> Result<DatabaseName, Failure> {
     let wrong = |why: String| Failure::new(Exit::Usage, why);
     let name = within(given, target)?.into_os_string().into_string();
     let name = name.map_err(|_| wrong(format!("the name {} is not UTF-8", given.display())))?;
@@ -42,7 +42,7 @@ pub fn database(given: &Path, target: &Target) -> Result<DatabaseName, Failure> 
 
 /// Resolves a relative path that leads into the mount of a `dev` node, such as `demo/n1/mount/app.db` with `--dir demo`.
 /// Returns `None` for any other path, and if the working directory is itself in such a mount.
-fn on_dev_mount(given: &Path, target: &Target) -> Option<PathBuf> {
+fn on_dev_mount(given: &Path, target: &NodeArgs) -> Option<PathBuf> {
     let dir = target.dir.as_ref()?;
     let mounts = super::dev::Layout::open(dir).ok()?.mounts();
     let is_in_mount = below_any(&normalize(Path::new(".")), &mounts).is_some();
@@ -83,7 +83,7 @@ mod tests {
         config.api.socket = top.join("api.sock");
         std::fs::write(top.join("config.yml"), show(&config).unwrap()).unwrap();
         std::os::unix::fs::symlink(&top, top.join("link")).unwrap();
-        let target = Target::for_config(&top.join("config.yml"));
+        let target = NodeArgs::for_config(&top.join("config.yml"));
         let whole = top.join("mount/shop/app.db");
         let linked = top.join("link/mount/shop/app.db");
         for path in [Path::new("shop/app.db"), Path::new("./shop//app.db"), &whole, &linked] {

@@ -1,7 +1,7 @@
 //! `litefs-py notify`: tests the messages that tell a person of problems.
 
 use super::output::{json, or_dash, print, table};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Exit, Failure};
 use litefs_py_api::requests::TestNotify;
 use litefs_py_base::console::TestDelivery;
@@ -19,7 +19,7 @@ enum Command {
     /// them fails.
     Test {
         #[command(flatten)]
-        target: Target,
+        target: NodeArgs,
         /// Print JSON.
         #[arg(long)]
         json: bool,

@@ -56,7 +56,7 @@ pub fn eprint_line(line: &str) {
 /// standard error is no terminal, nothing is written.
 pub fn show_progress(text: &str) {
     let mut out = std::io::stderr();
-    if let Some(size) = terminal(&out) {
+    if let Some(size) = terminal_size(&out) {
         // The sequence erases the rest of the line (ECMA-48, EL). Errors do not matter here.
         let _ = write!(out, "\r{}\x1b[K", cut(text, size.columns.saturating_sub(1)));
         let _ = out.flush();
@@ -65,22 +65,20 @@ pub fn show_progress(text: &str) {
 
 /// The size of a terminal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Size -> TerminalSize
-pub struct Size {
+pub struct TerminalSize {
     pub columns: usize,
     pub lines: usize,
 }
 
 /// Returns the size of the terminal, or `None` if `out` is a file or a pipe.
-// RENAME terminal -> terminal_size
-pub fn terminal(out: &(impl IsTerminal + AsFd)) -> Option<Size> {
+pub fn terminal_size(out: &(impl IsTerminal + AsFd)) -> Option<TerminalSize> {
     if !out.is_terminal() {
         return None;
     }
     // A terminal that does not know its size reports 0 (TIOCGWINSZ(2const)). It is then taken as 80 by 24.
     let size = rustix::termios::tcgetwinsize(out).ok();
     let known = |number: u16| (number > 0).then_some(usize::from(number));
-    Some(Size {
+    Some(TerminalSize {
         columns: size.and_then(|size| known(size.ws_col)).unwrap_or(80),
         lines: size.and_then(|size| known(size.ws_row)).unwrap_or(24),
     })

@@ -7,8 +7,8 @@
 use unicode_width::UnicodeWidthStr;
 
 use super::Failure;
-use super::output::{Size, cut, or_dash, printable, utc};
-use super::target::Target;
+use super::output::{TerminalSize, cut, or_dash, printable, utc};
+use super::target::NodeArgs;
 use super::views::{applications, members, safety, summary, work_in_progress};
 use litefs_py_api::requests::{GetStatus, ListDatabases, ListLeaderChanges};
 use litefs_py_base::engine::{DatabaseStatus, Status};
@@ -34,7 +34,7 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
-    pub async fn fetch(target: &Target) -> Result<Self, Failure> {
+    pub async fn fetch(target: &NodeArgs) -> Result<Self, Failure> {
         let client = target.client().await?;
         Ok(Self {
             status: client.send(&GetStatus {}).await?,
@@ -59,8 +59,8 @@ pub fn drawing(lines: &[String]) -> String {
 /// If the screen is too low, the summary, one database, the work in progress and the members come first, in that order.
 /// Then follow the change of the leader, the applications and the other databases. Only the applications can push the
 /// work in progress out.
-pub fn page(view: &ClusterView, databases: &str, size: Size) -> Vec<String> {
-    let Size { columns, lines: screen_height } = size;
+pub fn page(view: &ClusterView, databases: &str, size: TerminalSize) -> Vec<String> {
+    let TerminalSize { columns, lines: screen_height } = size;
     let status = &view.status;
     let work: Vec<String> =
         work_in_progress(status).iter().map(|line| cut(line, columns)).collect();

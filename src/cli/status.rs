@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::output::{json, print};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Exit, Failure, block_on, views, watch};
 use litefs_py_api::requests::{GetStatus, ListDatabases};
 use litefs_py_base::engine::{DatabaseStatus, Safety, SafetyLevel};
@@ -15,7 +15,7 @@ const DATABASES_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    pub target: Target,
+    pub target: NodeArgs,
     /// Print JSON. With --watch, print one line each second.
     #[arg(long)]
     pub json: bool,

@@ -1,7 +1,7 @@
 //! `litefs-py switchover`: hands leadership over to another node.
 
 use super::output::{json, print};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Failure, block_on};
 use litefs_py_api::requests::{Json, SwitchOver, SwitchoverBody, Timeout};
 use litefs_py_base::engine::Switchover;
@@ -10,7 +10,7 @@ use litefs_py_base::engine::Switchover;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// The node that should become the leader. By default, it is the one that is most up to date.
     #[arg(long, value_name = "NAME")]
     to: Option<String>,

@@ -19,8 +19,7 @@ use litefs_py_config::Config;
 
 /// The options that choose the node to ask.
 #[derive(Debug, Clone, clap::Args)]
-// RENAME Target -> NodeArgs
-pub struct Target {
+pub struct NodeArgs {
     /// The node's configuration file, which names its Unix socket.
     #[arg(long, value_name = "FILE", default_value = CONFIG_PATH, env = "LITEFS_PY_CONFIG")]
     pub config: PathBuf,
@@ -61,7 +60,7 @@ impl ConfigFile {
     }
 }
 
-impl Target {
+impl NodeArgs {
     /// Returns the options for the node that has this configuration file.
     pub fn for_config(config: &Path) -> Self {
         Self { config: config.to_owned(), api: None, token_file: None, dir: None, node: None }
@@ -125,8 +124,7 @@ impl Target {
 
     /// Returns the running node's configuration, including changes by `config set`. If that fails, it is read from
     /// the file.
-    // RENAME settings -> running_or_file_config
-    pub fn settings(&self) -> Result<Config, Failure> {
+    pub fn running_or_file_config(&self) -> Result<Config, Failure> {
         let failure = match self.running_config() {
             Ok(config) => return Ok(config),
             Err(failure) => failure,

@@ -13,9 +13,9 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc::{Receiver, channel};
 
-use super::output::{Size, cut, draw, or_dash, print, size, table, terminal};
+use super::output::{TerminalSize, cut, draw, or_dash, print, size, table, terminal_size};
 use super::screen::{ClusterView, drawing, page, wrapped};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::views::{fits_width, long_holder};
 use super::{Exit, Failure, block_on};
 use litefs_py_api::requests::ListNodes;
@@ -31,7 +31,7 @@ const NAME_COLUMNS_MIN: usize = 12;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
 }
 
 /// The cluster at one moment, and the activity of its databases since the previous sample.
@@ -50,19 +50,19 @@ struct Activity {
 
 pub fn run(args: &Args) -> Result<(), Failure> {
     block_on(async {
-        if terminal(&std::io::stdout()).is_some() {
+        if terminal_size(&std::io::stdout()).is_some() {
             return follow(&args.target).await;
         }
         let first = sample(&args.target, None).await?;
         let second = sample(&args.target, Some(&first)).await?;
-        let lines = second.page(Size { columns: usize::MAX, lines: usize::MAX });
+        let lines = second.page(TerminalSize { columns: usize::MAX, lines: usize::MAX });
         print(&(lines.join("\n") + "\n"))
     })
 }
 
 /// Redraws the screen after each sample and each resize, until the user quits. A failed sample is shown, and is tried
 /// again.
-async fn follow(target: &Target) -> Result<(), Failure> {
+async fn follow(target: &NodeArgs) -> Result<(), Failure> {
     let mut resized = listen(SignalKind::window_change())?;
     let mut interrupted = listen(SignalKind::interrupt())?;
     let mut terminated = listen(SignalKind::terminate())?;
@@ -80,7 +80,7 @@ async fn follow(target: &Target) -> Result<(), Failure> {
         let mut next = Box::pin(next);
         // Draw the latest sample until the next one is there. A resize only draws it again.
         let sampled = loop {
-            let Some(size) = terminal(&std::io::stdout()) else { return Ok(()) };
+            let Some(size) = terminal_size(&std::io::stdout()) else { return Ok(()) };
             draw(&drawing(&match &last {
                 Ok(sample) => sample.page(size),
                 Err(failure) => wrapped(&Failure::to_string(failure), size.columns, size.lines),
@@ -105,7 +105,7 @@ fn listen(kind: SignalKind) -> Result<Signal, Failure> {
 }
 
 /// Takes a sample. If there is a previous one, it waits for a second first.
-async fn sample(target: &Target, previous: Option<&Sample>) -> Result<Sample, Failure> {
+async fn sample(target: &NodeArgs, previous: Option<&Sample>) -> Result<Sample, Failure> {
     if previous.is_some() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -159,7 +159,7 @@ fn activity(now: &[DatabaseStatus], before: &[DatabaseStatus], elapsed: Duration
 }
 
 impl Sample {
-    fn page(&self, size: Size) -> Vec<String> {
+    fn page(&self, size: TerminalSize) -> Vec<String> {
         page(&self.view, &activity_table(&self.activity, size.columns), size)
     }
 }
@@ -290,7 +290,7 @@ mod tests {
         let sample = Sample { view, taken_at: Instant::now(), activity };
         for columns in [1, 2, 7, 40, 80, 132, 300] {
             for lines in [1, 5, 12, 24, 200] {
-                let page = sample.page(Size { columns, lines });
+                let page = sample.page(TerminalSize { columns, lines });
                 assert!(page.len() <= lines, "{page:#?}");
                 assert!(page.iter().all(|line| line.width() <= columns), "{columns}: {page:#?}");
                 if columns >= 40 && lines >= 12 {

@@ -33,7 +33,11 @@ fn block_source(source: SourceArgs) -> BlockSource {
     let backup = OnceCell::new();
     Box::new(move |block: &Block| {
         let open_store = || {
-            source.node.settings().ok().map(|config| BlockStore::new(config.data_dir.join(BLOCKS)))
+            source
+                .node
+                .running_or_file_config()
+                .ok()
+                .map(|config| BlockStore::new(config.data_dir.join(BLOCKS)))
         };
         if let Some(Ok(content)) =
             store.get_or_init(open_store).as_ref().map(|store| store.read_any(block))

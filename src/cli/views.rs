@@ -203,7 +203,8 @@ pub fn applications(status: &Status) -> String {
             text += &(describe_placement(application) + "\n");
         }
         text.extend(describe_problem(application).map(|why| format!("{name}: {why}\n")));
-        let ties: Vec<_> = application.ties().into_iter().map(String::as_str).collect();
+        let ties: Vec<_> =
+            application.colocated_applications().into_iter().map(String::as_str).collect();
         if !ties.is_empty() {
             let _ = writeln!(text, "{name}: it moves together with {}", ties.join(", "));
         }

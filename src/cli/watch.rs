@@ -7,17 +7,17 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use super::Failure;
-use super::output::{Size, draw, or_dash, terminal, utc, write_out};
+use super::output::{TerminalSize, draw, or_dash, terminal_size, utc, write_out};
 use super::screen::{self, ClusterView, drawing, wrapped};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::views::{databases_within, role, safety, work_in_progress};
 use litefs_py_base::clock::signed_unix_ms;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the loop of `status --watch`.
-pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
-    let size = || if json { None } else { terminal(&std::io::stdout()) };
+pub async fn watch(target: &NodeArgs, json: bool) -> Result<(), Failure> {
+    let size = || if json { None } else { terminal_size(&std::io::stdout()) };
     let is_terminal = size().is_some();
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
@@ -54,7 +54,7 @@ pub async fn watch(target: &Target, json: bool) -> Result<(), Failure> {
 }
 
 /// Lays out one screen, with the table of the databases narrowed to the terminal.
-fn page(view: &ClusterView, size: Size) -> Vec<String> {
+fn page(view: &ClusterView, size: TerminalSize) -> Vec<String> {
     screen::page(view, &databases_within(&view.databases, size.columns), size)
 }
 
@@ -132,7 +132,7 @@ mod tests {
             let view = view_of(databases, members);
             for columns in [1, 7, 40, 80, 132, 300] {
                 for lines in [1, 5, 12, 24, 50, 200] {
-                    let page = page(&view, Size { columns, lines });
+                    let page = page(&view, TerminalSize { columns, lines });
                     let context = format!("{columns}x{lines}: {page:#?}");
                     assert!(page.len() <= lines, "{context}");
                     assert!(page.iter().all(|line| line.chars().count() <= columns), "{context}");
@@ -144,7 +144,7 @@ mod tests {
 
     #[test]
     fn an_80_by_24_terminal_shows_all_sections() {
-        let page = page(&view_of(5000, 3), Size { columns: 80, lines: 24 });
+        let page = page(&view_of(5000, 3), TerminalSize { columns: 80, lines: 24 });
         let text = page.join("\n");
         for part in [
             "cluster app, node n1: leader",
@@ -158,7 +158,7 @@ mod tests {
             assert!(text.contains(part), "{part} is not in\n{text}");
         }
         assert_eq!(page.len(), 24, "{text}");
-        let few = super::page(&view_of(1, 3), Size { columns: 132, lines: 50 }).join("\n");
+        let few = super::page(&view_of(1, 3), TerminalSize { columns: 132, lines: 50 }).join("\n");
         assert!(
             few.contains("WRITER") && few.contains("JOURNAL") && !few.contains(" more "),
             "{few}"

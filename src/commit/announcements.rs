@@ -42,8 +42,7 @@ const LIFETIME: Duration = Duration::from_millis(500);
 
 /// A change of the files that is on its way through the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-// RENAME Announced -> TreeChange
-pub enum Announced {
+pub enum TreeChange {
     /// The transaction of the tree with this transaction number (TXID).
     Transaction(u64),
     /// The records that `node` has made in an application's directory, up to the one with this `number`.
@@ -52,7 +51,7 @@ pub enum Announced {
 
 /// An announcement that this node has received. Readers of its keys wait no longer than `until`.
 struct Received {
-    change: Announced,
+    change: TreeChange,
     keys: Vec<u64>,
     until: Instant,
 }
@@ -85,9 +84,9 @@ impl Announcer {
     /// Stores a received announcement, and drops those that have expired or whose change is shown.
     pub(super) fn receive(
         &self,
-        change: Announced,
+        change: TreeChange,
         keys: Vec<u64>,
-        is_shown: impl Fn(&Announced) -> bool,
+        is_shown: impl Fn(&TreeChange) -> bool,
         now: Instant,
     ) {
         let mut received = self.received.lock();
@@ -99,9 +98,9 @@ impl Announcer {
     pub(super) fn last_unshown(
         &self,
         key: u64,
-        is_shown: impl Fn(&Announced) -> bool,
+        is_shown: impl Fn(&TreeChange) -> bool,
         now: Instant,
-    ) -> Option<(Announced, Duration)> {
+    ) -> Option<(TreeChange, Duration)> {
         let received = self.received.lock();
         let last = received.iter().rfind(|announcement| {
             announcement.keys.contains(&key) && !is_shown(&announcement.change)
@@ -115,17 +114,17 @@ impl Announcer {
     pub(super) fn send(
         self: &Arc<Self>,
         shared: &Shared,
-        change: Announced,
+        change: TreeChange,
         keys: Vec<u64>,
     ) -> Option<JoinHandle<()>> {
         let mut nodes = shared.group.others();
-        nodes.retain(|node| shared.group.reaches(*node));
+        nodes.retain(|node| shared.group.can_reach(*node));
         if nodes.is_empty() || keys.is_empty() {
             return None;
         }
         let request = match change {
-            Announced::Transaction(txid) => AnnounceCall::write_request(&(txid, keys)),
-            Announced::Records { directory, number, .. } => {
+            TreeChange::Transaction(txid) => AnnounceCall::write_request(&(txid, keys)),
+            TreeChange::Records { directory, number, .. } => {
                 AnnounceRecordsCall::write_request(&(directory, number, keys))
             }
         };
@@ -165,19 +164,18 @@ impl<'a> AnnouncedChanges<'a> {
     }
 
     /// The change of this key that a reader has to wait for, and for how much longer.
-    // RENAME pending -> awaited_change
-    pub fn pending(self, key: u64) -> Option<(Announced, Duration)> {
+    pub fn awaited_change(self, key: u64) -> Option<(TreeChange, Duration)> {
         self.announcements.last_unshown(key, |change| self.is_shown(change), Instant::now())
     }
 
     /// Whether a new reader of the tree sees the change.
-    pub(crate) fn is_shown(self, change: &Announced) -> bool {
+    pub(crate) fn is_shown(self, change: &TreeChange) -> bool {
         let shown_txid = self.catalog.position_of(&DatabaseName::tree()).txid.0;
         txid_of(self.catalog.shared(), change).is_some_and(|txid| txid <= shown_txid)
     }
 
     /// Waits until this node shows the change, but no longer than `timeout`.
-    pub async fn until_shown(self, change: Announced, timeout: Duration) {
+    pub async fn until_shown(self, change: TreeChange, timeout: Duration) {
         let shared = self.catalog.shared();
         let catalog = Arc::clone(self.catalog);
         let shown = async move {
@@ -186,7 +184,7 @@ impl<'a> AnnouncedChanges<'a> {
             loop {
                 if let Some(txid) = txid_of(catalog.shared(), &change) {
                     return Visibility::new(&catalog)
-                        .until_at(&DatabaseName::tree(), txid, timeout)
+                        .try_until_shows_txid(&DatabaseName::tree(), txid, timeout)
                         .await;
                 }
                 if applied.changed().await.is_err() {
@@ -203,7 +201,7 @@ impl<'a> AnnouncedChanges<'a> {
     /// The announcement is sent even if the future is dropped.
     pub fn announce_batch(self, batch: &Batch, keys: Vec<u64>) -> impl Future<Output = ()> + use<> {
         let shared = self.catalog.shared();
-        let change = Announced::Records {
+        let change = TreeChange::Records {
             node: shared.group.own_id(),
             directory: batch.directory.clone(),
             number: batch.last_number,
@@ -216,10 +214,10 @@ impl<'a> AnnouncedChanges<'a> {
 
 /// The transaction number (TXID) that the tree has to reach before the change is shown. Returns `None` if the change
 /// consists of records that have not arrived yet.
-fn txid_of(shared: &Shared, change: &Announced) -> Option<u64> {
+fn txid_of(shared: &Shared, change: &TreeChange) -> Option<u64> {
     match change {
-        Announced::Transaction(txid) => Some(*txid),
-        Announced::Records { node, directory, number } => {
+        TreeChange::Transaction(txid) => Some(*txid),
+        TreeChange::Records { node, directory, number } => {
             // `tree_txid` is the tree's last transaction before the records in the log. Readers see the records as soon as
             // they see that transaction.
             let last = shared.batches.lock().last_record(*node, directory)?;
@@ -239,12 +237,12 @@ mod tests {
     fn only_what_was_announced_is_waited_for() {
         let announcements = Announcer::default();
         let now = Instant::now();
-        let up_to = |shown| move |it: &Announced| matches!(it, Announced::Transaction(txid) if *txid <= shown);
+        let up_to = |shown| move |it: &TreeChange| matches!(it, TreeChange::Transaction(txid) if *txid <= shown);
         let receive =
-            |txid, keys| announcements.receive(Announced::Transaction(txid), keys, up_to(5), now);
+            |txid, keys| announcements.receive(TreeChange::Transaction(txid), keys, up_to(5), now);
         let pending = |shown, at| {
             [1, 2, 3].map(|key| match announcements.last_unshown(key, up_to(shown), at) {
-                Some((Announced::Transaction(txid), _)) => Some(txid),
+                Some((TreeChange::Transaction(txid), _)) => Some(txid),
                 _ => None,
             })
         };
@@ -260,16 +258,16 @@ mod tests {
     fn a_change_is_pending_until_the_tree_shows_it() {
         let node = TestNode::serving();
         let changes = node.databases.announced_changes();
-        let change = Announced::Transaction(1);
+        let change = TreeChange::Transaction(1);
         node.databases.announcements.receive(
             change.clone(),
             vec![5],
             |_| false,
             Instant::now() + TIMEOUT,
         );
-        assert_eq!(changes.pending(5).map(|(change, _)| change), Some(change));
-        assert_eq!(changes.pending(6), None);
+        assert_eq!(changes.awaited_change(5).map(|(change, _)| change), Some(change));
+        assert_eq!(changes.awaited_change(6), None);
         node.commit(&DatabaseName::tree(), "CREATE TABLE a(x)");
-        assert_eq!(changes.pending(5), None);
+        assert_eq!(changes.awaited_change(5), None);
     }
 }

@@ -212,7 +212,7 @@ impl Catalog {
         // given up here, so its writer is timed out, which makes this node apply it from the log instead.
         self.shared.proposer.time_out_creations(name);
         // This only marks the object as deleted.
-        database.delete();
+        database.mark_deleted();
         Some(database)
     }
 
@@ -230,7 +230,7 @@ impl Catalog {
 impl LocalHolder for Catalog {
     fn recall(&self, term: u64, database: &DatabaseName, ticket: Ticket) {
         match self.find(database) {
-            Some(database) => database.step(gate::Event::Recalled { ticket, term }),
+            Some(database) => database.step(gate::Event::ClusterLockRecalled { ticket, term }),
             // The database was deleted meanwhile. The lock is released, so that a node that creates the name again does
             // not wait for it.
             None => send_release(&self.shared, database, term, ticket),
@@ -256,7 +256,7 @@ impl LocalHolder for Catalog {
 /// Blocks until the log entries that are queued for the database are applied, and then gives applications access.
 pub fn serve_when_ready(database: &Arc<Database>) -> Result<(), StoreError> {
     while !database.begin_to_serve()? {
-        database.state().wait_until_replayed();
+        database.state().wait_briefly_for_replay();
     }
     // Entries that have arrived since are applied on another thread, because that goes on for as long as more arrive.
     database.apply_in_background();

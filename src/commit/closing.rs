@@ -81,7 +81,7 @@ impl<'a> Closing<'a> {
         for database in self.catalog.all() {
             let (cluster_lock, is_used) = {
                 let gate = &database.state().lock().gate;
-                (gate.cluster, gate.hold.is_some())
+                (gate.cluster_lock, gate.hold.is_some())
             };
             if let ClusterLock::Held(held) = cluster_lock
                 && !is_used
@@ -120,11 +120,11 @@ impl<'a> Closing<'a> {
         let deadline = Instant::now() + limit;
         // The stop may have cancelled the applying of a large transaction. Such a database gets no further, so it is
         // not waited for.
-        let was_cancelled = |database: &Arc<Database>| shared.work.was_ended(&database.name);
+        let was_cancelled = |database: &Arc<Database>| shared.work.was_cancelled(&database.name);
         // Wait until each database has written its queued entries into its files, where readers see them.
         for database in &self.catalog.all() {
             block_until(deadline, || {
-                database.state().shows(up_to.index) || was_cancelled(database)
+                database.state().is_visible(up_to.index) || was_cancelled(database)
             });
         }
         // Let no further entry begin, and wait for those that are being applied.
@@ -177,8 +177,7 @@ impl Admission {
     }
 
     /// Sets whether this node is a learner, and returns the previous value.
-    // RENAME set_read_only -> set_learner
-    pub fn set_read_only(&self, is_learner: bool) -> bool {
+    pub fn set_learner(&self, is_learner: bool) -> bool {
         self.is_learner.swap(is_learner, Ordering::AcqRel)
     }
 
@@ -245,12 +244,12 @@ mod tests {
     #[test]
     fn a_learner_can_be_admitted_again_but_a_node_that_stops_cannot() {
         let admission = Admission::default();
-        assert!(!admission.set_read_only(true));
+        assert!(!admission.set_learner(true));
         assert!(admission.is_closed());
-        assert!(admission.set_read_only(false));
+        assert!(admission.set_learner(false));
         assert!(!admission.is_closed());
         admission.close();
-        admission.set_read_only(false);
+        admission.set_learner(false);
         assert!(admission.is_closed() && !admission.is_read_only());
     }
 

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 
 use tokio::runtime::Handle as Runtime;
 
-use super::consensus::caller_watch::Callers;
+use super::consensus::caller_watch::CallerWatcher;
 use super::database::{LostLockCheck, Shared};
 use super::settings::Settings;
 use litefs_py_base::transfer::TransferError;
@@ -71,8 +71,7 @@ impl<'a> ClusterView<'a> {
     }
 
     /// The watcher that finds out whether a process that waits for a quorum has been killed.
-    // RENAME callers -> caller_watcher
-    pub fn callers(self) -> &'a Callers {
+    pub fn caller_watcher(self) -> &'a CallerWatcher {
         &self.shared.callers
     }
 
@@ -106,9 +105,8 @@ impl<'a> ClusterView<'a> {
 
     /// If this node runs the application that owns this path, and so is the only writer there, returns the *epoch*, the
     /// number of this run.
-    // RENAME own_epoch -> sole_writer_epoch
-    pub fn own_epoch(self, path: &[u8]) -> Option<u64> {
-        self.shared.own_epoch(path)
+    pub fn sole_writer_epoch(self, path: &[u8]) -> Option<u64> {
+        self.shared.sole_writer_epoch(path)
     }
 
     /// Delays the applying of further changes of files until the kernel's cache of names has expired. While this node is

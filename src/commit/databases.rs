@@ -25,7 +25,7 @@ use super::database::{Database, NodeNames, Shared, resume};
 use super::deletion::delete_on_all_nodes;
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
 use super::member_survey::MemberSurvey;
-use super::ordinary_files::OrdinaryFiles;
+use super::ordinary_files::FileConversion;
 use super::own_database::OwnDatabases;
 use super::own_proposals::OwnProposals;
 use super::replica::EntryApplier;
@@ -65,7 +65,7 @@ use litefs_py_store::{self as store, Store, StoreError};
 ///   back here are weak.
 pub struct AllDatabases {
     catalog: Arc<Catalog>,
-    ordinary_files: OrdinaryFiles,
+    ordinary_files: FileConversion,
     /// See [`Self::begin_catching_up`].
     catching_up: AtomicBool,
     /// The databases that the last [`Self::close_databases_of_other_history`] has found.
@@ -85,7 +85,7 @@ impl AllDatabases {
         shared.set_node_names(names);
         let catalog = Arc::new(Catalog::new(shared, store, on_disk));
         Arc::new(Self {
-            ordinary_files: OrdinaryFiles::new(Arc::clone(&catalog)),
+            ordinary_files: FileConversion::new(Arc::clone(&catalog)),
             catalog,
             catching_up: AtomicBool::new(false),
             of_other_history: Mutex::default(),
@@ -107,7 +107,7 @@ impl AllDatabases {
             }
             // A group commit concerns one database only, and continues by itself.
             database.resume_group();
-            if let Some((epoch, tail)) = database.inherited_tail()? {
+            if let Some((epoch, tail)) = database.take_over_tail()? {
                 tails.entry(epoch).or_default().push(tail);
             }
         }
@@ -171,8 +171,7 @@ impl AllDatabases {
     ///
     /// That can happen because a snapshot brings files that are ahead of the log. If the cluster is then restored from
     /// older copies, it continues the log with other transactions.
-    // RENAME compare_with_log -> close_databases_of_other_history
-    pub fn compare_with_log(&self, log: &State) -> Vec<DatabaseName> {
+    pub fn close_databases_of_other_history(&self, log: &State) -> Vec<DatabaseName> {
         // A comparison is valid only once the databases have got all entries of `log`. Until then, the last result
         // stands.
         if self.shared().applied.borrow().index >= log.applied().index {
@@ -281,7 +280,7 @@ impl AllDatabases {
     }
 
     /// Turns ordinary files into databases, and back.
-    pub fn ordinary_files(&self) -> &OrdinaryFiles {
+    pub fn ordinary_files(&self) -> &FileConversion {
         &self.ordinary_files
     }
 
@@ -291,8 +290,7 @@ impl AllDatabases {
     }
 
     /// Takes the entries that Raft applies.
-    // RENAME log_entries -> entry_applier
-    pub fn log_entries(&self) -> EntryApplier<'_> {
+    pub fn entry_applier(&self) -> EntryApplier<'_> {
         EntryApplier::new(&self.catalog)
     }
 

@@ -57,9 +57,9 @@ pub(crate) fn delete_on_all_nodes(
     // The kernel keeps the directory locked during this call. If no timeout bounds that, nothing is proposed unless a
     // quorum answers now.
     let timeout = shared.settings.current().directory_timeout();
-    let quorum_check = if timeout.is_none() { shared.confirmation() } else { None };
+    let quorum_check = if timeout.is_none() { shared.quorum_check_if_needed() } else { None };
     let pending_commits_done =
-        shared.after_pending(name, timeout.or(Some(STALL_TIMEOUT)), quorum_check);
+        shared.then_wait_for_pending(name, timeout.or(Some(STALL_TIMEOUT)), quorum_check);
 
     // The proposal is given up at the timeout, if the caller is killed, or if the caller's lock on an ordinary file
     // has expired, so that another node may be doing its work.

@@ -70,8 +70,7 @@ pub struct Writer<'a> {
 pub struct ShmBacking {
     pub file: File,
     /// An opaque guard. The daemon does not replace the file while this reference exists.
-    // RENAME keeps -> guard
-    pub keeps: Arc<dyn Any + Send + Sync>,
+    pub guard: Arc<dyn Any + Send + Sync>,
 }
 
 /// The byte of a `-shm` that SQLite locks before it maps the file, and until it has unmapped it
@@ -217,8 +216,7 @@ pub trait DatabaseFiles: Send + Sync {
 
     /// Creates the shared memory in which the native library keeps its locks between transactions. Returns the file for
     /// FUSE passthrough, or `None` if the program gets none.
-    // RENAME lock_cache -> create_lock_cache
-    fn lock_cache(&self, _request: LockRequest) -> Option<File> {
+    fn create_lock_cache(&self, _request: LockRequest) -> Option<File> {
         None
     }
 
@@ -232,26 +230,22 @@ pub trait DatabaseFiles: Send + Sync {
     }
 
     /// Records that this process has looked for a file beside the database, and so is no longer unproven.
-    // RENAME prove_reach -> note_directory_lookup
-    fn prove_reach(&self, _pid: u32) {}
+    fn note_directory_lookup(&self, _pid: u32) {}
 
     /// Answers when this process is no longer unproven, or with `EIO` after `timeout`.
-    // RENAME await_proof -> await_directory_lookup
-    fn await_proof(&self, _pid: u32, _timeout: Duration, reply: Reply<()>) {
+    fn await_directory_lookup(&self, _pid: u32, _timeout: Duration, reply: Reply<()>) {
         reply(Ok(()));
     }
 
     // Copies of the main file alone, which lacks the transactions that are still in the WAL.
 
     /// Whether the WAL has transactions that the database file lacks.
-    // RENAME has_frames -> has_uncheckpointed_frames
-    fn has_frames(&self) -> bool {
+    fn has_uncheckpointed_frames(&self) -> bool {
         false
     }
 
     /// The size that the main file has once the WAL is copied into it, or `None` if the WAL has nothing to copy.
-    // RENAME complete_size -> size_after_checkpoint
-    fn complete_size(&self) -> Option<u64> {
+    fn size_after_checkpoint(&self) -> Option<u64> {
         None
     }
 
@@ -269,14 +263,12 @@ pub trait DatabaseFiles: Send + Sync {
     // Who uses the database on this node.
 
     /// Whether a program has any of its files open, be it only `cp`.
-    // RENAME is_open -> has_open_handles
-    fn is_open(&self) -> bool {
+    fn has_open_handles(&self) -> bool {
         false
     }
 
     /// Whether SQLite uses the database: a program has locked it, or has the journal, the WAL or the shm open.
-    // RENAME is_used -> is_used_by_sqlite
-    fn is_used(&self) -> bool {
+    fn is_used_by_sqlite(&self) -> bool {
         false
     }
 
@@ -328,10 +320,8 @@ pub trait DatabaseFiles: Send + Sync {
 
     /// Makes the daemon map the shm through the mount itself, for kernels without passthrough. It is called once,
     /// before the first application opens the shm.
-    // RENAME use_shm -> map_shm_through_mount
-    fn use_shm(&self, through_mount: File) -> Result<(), Errno>;
+    fn map_shm_through_mount(&self, through_mount: File) -> Result<(), Errno>;
 
     /// Sets the means to invalidate the kernel's page cache. From now on the kernel may cache this database's file.
-    // RENAME use_cache -> set_kernel_cache
-    fn use_cache(&self, cache: Arc<dyn KernelCache>);
+    fn set_kernel_cache(&self, cache: Arc<dyn KernelCache>);
 }

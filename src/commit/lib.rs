@@ -74,21 +74,21 @@ pub mod testing;
 mod transfer;
 mod visibility;
 
-pub use announcements::Announced;
+pub use announcements::TreeChange;
 pub use cluster_view::ClusterView;
 pub use consensus::arbiter::Arbiter;
-pub use consensus::caller_watch::{CALLER_POLL_INTERVAL, Caller, Callers};
+pub use consensus::caller_watch::{CALLER_POLL_INTERVAL, Caller, CallerWatcher};
 pub use consensus::group as peers;
 pub use consensus::rpc::Usage;
 pub use consensus::rpc::WRITE_METHOD;
 pub use database::{Database, LOST_LOCK, Shared, StateMonitor};
 pub use databases::AllDatabases;
 pub use long_work::{Job, LongWork};
-pub use ordinary_files::IgnoredUsers;
+pub use ordinary_files::IgnoredPrograms;
 pub use own_database::{OwnOutcome, WriteReservation};
-pub use own_proposals::Undecided;
+pub use own_proposals::UnconfirmedProposal;
 pub use pending::{
-    AllPending, AnnouncedBatch, DraftSource, PendingChanges, RecordStore, Suspension, Unsettled,
+    AnnouncedBatch, DraftSource, PendingChanges, PendingQueues, RecordStore, Suspension, Unsettled,
 };
 pub use service::{Service, StagedFetches};
 pub use settings::{NODE_SILENT, Settings};

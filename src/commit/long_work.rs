@@ -77,14 +77,12 @@ impl LongWork {
     /// Cancels long jobs, because the node stops. From now on, a job's report fails once the job has run for `timeout`.
     /// Jobs on the *tree*, the internal database of directories and files, go on, because the stop still has to write
     /// files.
-    // RENAME end -> cancel_after
-    pub fn end(&self, timeout: Duration) {
+    pub fn cancel_after(&self, timeout: Duration) {
         let _ = self.stop.timeout.set(timeout);
     }
 
     /// Whether [`Self::cancel_after`] has made a job of this database fail. Nothing more is applied to that database then.
-    // RENAME was_ended -> was_cancelled
-    pub(crate) fn was_ended(&self, database: &DatabaseName) -> bool {
+    pub(crate) fn was_cancelled(&self, database: &DatabaseName) -> bool {
         self.stop.databases.lock().contains(database)
     }
 }
@@ -166,9 +164,9 @@ mod tests {
         for (timeout, is_ended) in [(Duration::MAX, false), (Duration::ZERO, true)] {
             let work = LongWork::default();
             let job = work.begin(&name("a.db"));
-            work.end(timeout);
+            work.cancel_after(timeout);
             assert_eq!(job.report(WorkStage::Packing, 1, 2).is_err(), is_ended);
-            assert_eq!(work.was_ended(&name("a.db")), is_ended);
+            assert_eq!(work.was_cancelled(&name("a.db")), is_ended);
         }
     }
 }

@@ -38,7 +38,7 @@ impl<'a> MemberSurvey<'a> {
             let ask = |node| async move {
                 Some((node, C::call(&**group, node, request, CALL_TIMEOUT).await.ok()?))
             };
-            let reached = group.others().into_iter().filter(|node| group.reaches(*node));
+            let reached = group.others().into_iter().filter(|node| group.can_reach(*node));
             join_all(reached.map(ask)).await.into_iter().flatten().collect()
         })
     }

@@ -22,8 +22,7 @@ use litefs_py_store::SqliteFile;
 
 /// The programs on this node that may have a database open while it becomes an ordinary file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME IgnoredUsers -> IgnoredPrograms
-pub enum IgnoredUsers {
+pub enum IgnoredPrograms {
     Nobody,
     /// This process, if it is the only one with connections and does not write.
     Process(u32),
@@ -37,13 +36,12 @@ pub enum IgnoredUsers {
 pub(crate) type IsWritten = Box<dyn Fn(&DatabaseName) -> bool + Send + Sync>;
 
 /// The steps of a conversion between an ordinary file and a database.
-// RENAME OrdinaryFiles -> FileConversion
-pub struct OrdinaryFiles {
+pub struct FileConversion {
     catalog: Arc<Catalog>,
     is_written_as_file: OnceLock<IsWritten>,
 }
 
-impl OrdinaryFiles {
+impl FileConversion {
     pub(crate) fn new(catalog: Arc<Catalog>) -> Self {
         Self { catalog, is_written_as_file: OnceLock::new() }
     }
@@ -56,7 +54,7 @@ impl OrdinaryFiles {
     /// How the programs on this node use the path.
     pub(super) fn usage_here(&self, name: &DatabaseName) -> Usage {
         Usage {
-            is_open: self.catalog.find(name).is_some_and(|database| database.is_open()),
+            is_open: self.catalog.find(name).is_some_and(|database| database.has_open_handles()),
             is_written_as_file: self
                 .is_written_as_file
                 .get()
@@ -67,19 +65,18 @@ impl OrdinaryFiles {
     /// Returns the name of a node that uses this path in a way that `is_relevant` accepts, or `None` if there is none.
     /// The local programs in `except` do not count. An unreachable node is ignored. That is safe, because the log
     /// refuses that node's commits once the database is deleted.
-    // RENAME user_of -> node_using
-    pub fn user_of(
+    pub fn node_using(
         &self,
         name: &DatabaseName,
         is_relevant: fn(Usage) -> bool,
-        except: IgnoredUsers,
+        except: IgnoredPrograms,
     ) -> Result<Option<String>, TransferError> {
         let shared = self.catalog.shared();
         let is_excepted = self.catalog.find(name).is_some_and(|database| match except {
-            IgnoredUsers::Nobody => false,
-            IgnoredUsers::Process(pid) => database.is_wal() && database.state().is_idle_in(pid),
-            IgnoredUsers::PlainHandles => !database.is_used(),
-            IgnoredUsers::Anybody => true,
+            IgnoredPrograms::Nobody => false,
+            IgnoredPrograms::Process(pid) => database.is_wal() && database.state().is_idle_in(pid),
+            IgnoredPrograms::PlainHandles => !database.is_used_by_sqlite(),
+            IgnoredPrograms::Anybody => true,
         });
         // An exception needs a database at this path, and then covers all local use of the path.
         if !is_excepted && is_relevant(self.usage_here(name)) {
@@ -106,8 +103,7 @@ impl OrdinaryFiles {
     /// had a commit since the position `base` (transaction number and checksum), so that no transaction is lost. It
     /// also refuses if the name belongs to another `incarnation`, that is, to a database that was deleted and created
     /// again.
-    // RENAME delete_at -> delete_if_unchanged
-    pub fn delete_at(
+    pub fn delete_if_unchanged(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
@@ -119,7 +115,7 @@ impl OrdinaryFiles {
         let open_files = self
             .catalog
             .find(name)
-            .filter(|database| database.is_open())
+            .filter(|database| database.has_open_handles())
             .and_then(|database| database.store().files().ok());
         // With write-behind, a COMMIT returns before the log has it. The log needs all such commits before it compares
         // the position. So write-behind is suspended until this function ends, and the earlier commits are sent first.
@@ -132,7 +128,7 @@ impl OrdinaryFiles {
         // and would retry for minutes. With an invalidated wal-index, the program gets an error at once.
         if is_deleted
             && let Some(files) = open_files
-            && let Err(error) = files.close_index()
+            && let Err(error) = files.invalidate_index()
         {
             tracing::debug!(database = %name, %error, "cannot close the wal-index of a deleted database");
         }
@@ -141,12 +137,14 @@ impl OrdinaryFiles {
 
     /// Removes a database to which nothing was committed, unless a program that `except` does not cover has it open.
     /// Unlike in [`Self::node_using`], no single process is excepted. Returns whether the database was removed.
-    pub fn discard_empty(&self, name: &DatabaseName, except: IgnoredUsers) -> bool {
+    pub fn discard_empty(&self, name: &DatabaseName, except: IgnoredPrograms) -> bool {
         let is_deleted = self.catalog.find(name).is_some_and(|database| {
             let is_needed = match except {
-                IgnoredUsers::Nobody | IgnoredUsers::Process(_) => database.is_open(),
-                IgnoredUsers::PlainHandles => database.is_used(),
-                IgnoredUsers::Anybody => false,
+                IgnoredPrograms::Nobody | IgnoredPrograms::Process(_) => {
+                    database.has_open_handles()
+                }
+                IgnoredPrograms::PlainHandles => database.is_used_by_sqlite(),
+                IgnoredPrograms::Anybody => false,
             };
             !is_needed && database.state().delete_if_only_here()
         });
@@ -167,14 +165,14 @@ mod tests {
     fn an_empty_database_is_discarded_only_if_nobody_needs_it() {
         let (node, committed) = TestNode::with_database();
         let files = node.databases.ordinary_files();
-        assert!(!files.discard_empty(&committed.name, IgnoredUsers::Nobody));
+        assert!(!files.discard_empty(&committed.name, IgnoredPrograms::Nobody));
         let empty = node.create("empty.db");
         empty.open(FileKind::Database, Handle(1), Access::Write).unwrap();
-        let user = |except| files.user_of(&empty.name, |usage| usage.is_open, except).unwrap();
-        assert_eq!(user(IgnoredUsers::Nobody).as_deref(), Some("n1"));
-        assert_eq!(user(IgnoredUsers::PlainHandles), None);
-        assert!(!files.discard_empty(&empty.name, IgnoredUsers::Nobody));
-        assert!(files.discard_empty(&empty.name, IgnoredUsers::PlainHandles));
+        let user = |except| files.node_using(&empty.name, |usage| usage.is_open, except).unwrap();
+        assert_eq!(user(IgnoredPrograms::Nobody).as_deref(), Some("n1"));
+        assert_eq!(user(IgnoredPrograms::PlainHandles), None);
+        assert!(!files.discard_empty(&empty.name, IgnoredPrograms::Nobody));
+        assert!(files.discard_empty(&empty.name, IgnoredPrograms::PlainHandles));
         assert!(node.databases.find(&empty.name).is_none());
     }
 
@@ -183,7 +181,10 @@ mod tests {
         let (node, database) = TestNode::with_database();
         let incarnation = database.state().incarnation().unwrap();
         let delete = |base| {
-            node.databases.ordinary_files().delete_at(&database.name, incarnation, base).unwrap()
+            node.databases
+                .ordinary_files()
+                .delete_if_unchanged(&database.name, incarnation, base)
+                .unwrap()
         };
         let old = database.position();
         node.commit(&database.name, "INSERT INTO a VALUES (1)");

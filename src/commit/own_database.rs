@@ -18,13 +18,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::announcements::{Announced, Announcer};
+use super::announcements::{Announcer, TreeChange};
 use super::catalog::Catalog;
 use super::consensus::stage::StagedPayload;
 use super::database::staging::LtxOutput;
 use super::database::{Database, Shared};
 use super::errors::unavailable;
-use super::own_proposals::{OwnProposals, Undecided};
+use super::own_proposals::{OwnProposals, UnconfirmedProposal};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::transfer::TransferError;
@@ -57,7 +57,7 @@ impl Drop for WriteReservation {
     fn drop(&mut self) {
         if let Some(database) = &self.0 {
             // This gives the cluster's write lock back to the leader.
-            database.step(gate::Event::Idle);
+            database.step(gate::Event::ClusterLockUnneeded);
         }
     }
 }
@@ -71,8 +71,7 @@ pub enum OwnOutcome {
     Refused,
     /// The wait has ended without a result. Either there is no verdict yet, or the log has accepted the transaction and
     /// this node does not show it yet.
-    // RENAME Open -> Unconfirmed
-    Open(Undecided),
+    Unconfirmed(UnconfirmedProposal),
 }
 
 /// Reads and commits through the daemon's own connections.
@@ -99,13 +98,12 @@ impl<'a> OwnDatabases<'a> {
             let database = self.catalog.find(name);
             // A database is not "serving" while the log is replayed, or while its damaged files are fetched again.
             let is_not_serving =
-                |database: &Arc<Database>| database.state().lock().gate.life != LifeStage::Serving;
+                |database: &Arc<Database>| database.state().lock().gate.stage != LifeStage::Serving;
             if !self.catalog.is_serving() || database.as_ref().is_some_and(is_not_serving) {
                 return Err(unavailable(format_args!("this node does not have {name} yet")));
             }
-            let contradicts_log = |database: &Arc<Database>| {
-                database.state().lock().is_of_other_history(database.storage())
-            };
+            let contradicts_log =
+                |database: &Arc<Database>| database.state().lock().is_diverged(database.storage());
             if database.as_ref().is_some_and(contradicts_log) {
                 return Err(unavailable(format_args!(
                     "this node has other data than its log says in {name}"
@@ -169,11 +167,13 @@ impl<'a> OwnDatabases<'a> {
     fn try_reserve(self, database: &Arc<Database>, lacked_index: &mut Option<u64>) -> bool {
         let shared = self.catalog.shared();
         // This event makes the gate ask the leader for the lock.
-        database.step(gate::Event::AskAhead);
+        database.step(gate::Event::WriterExpected);
         let mut state = database.state().lock();
         let until = Instant::now() + POLL_INTERVAL;
         loop {
-            if let Some(held) = state.gate.cluster.usable(shared.leadership().term, shared.now()) {
+            if let Some(held) =
+                state.gate.cluster_lock.usable(shared.leadership().term, shared.now())
+            {
                 // With the lock, the leader has named the database's last entry.
                 let needed_index = held.index;
                 let applied_index = shared.applied.borrow().index;
@@ -194,7 +194,7 @@ impl<'a> OwnDatabases<'a> {
                 }
             }
             let has_stepped = database.state().wait_for_step(&mut state, until);
-            if !has_stepped || state.gate.cluster == ClusterLock::None {
+            if !has_stepped || state.gate.cluster_lock == ClusterLock::None {
                 return false;
             }
         }
@@ -231,11 +231,11 @@ impl<'a> OwnDatabases<'a> {
                 payload,
             })
         };
-        let announced = self.announcements.send(shared, Announced::Transaction(new.txid.0), keys);
+        let announced = self.announcements.send(shared, TreeChange::Transaction(new.txid.0), keys);
         let index = match OwnProposals::new(shared).verdict_on(make_command, timeout) {
             Ok(Verdict::Accepted { index, .. }) => index,
             Ok(Verdict::Refused(_)) => return Ok(OwnOutcome::Refused),
-            Err(undecided) => return Ok(OwnOutcome::Open(undecided)),
+            Err(undecided) => return Ok(OwnOutcome::Unconfirmed(undecided)),
         };
         // The next node need not wait until this one has applied the transaction.
         drop(reservation);
@@ -247,7 +247,7 @@ impl<'a> OwnDatabases<'a> {
         if self.wait_until_shown(name, index) {
             Ok(OwnOutcome::Shown)
         } else {
-            Ok(OwnOutcome::Open(Undecided::already_accepted()))
+            Ok(OwnOutcome::Unconfirmed(UnconfirmedProposal::already_accepted()))
         }
     }
 
@@ -261,7 +261,7 @@ impl<'a> OwnDatabases<'a> {
                 continue;
             };
             let mut state = database.state().lock();
-            if state.gate.visible >= index {
+            if state.gate.visible_index >= index {
                 return true;
             }
             database.state().wait_for_step(&mut state, Instant::now() + POLL_INTERVAL);

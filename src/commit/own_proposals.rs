@@ -19,10 +19,9 @@ use litefs_py_logic::cluster::{Command, Verdict};
 /// The outcome of a proposal whose wait has ended early. The proposer tries to cancel a proposal that has no verdict
 /// yet, but it may be committed nevertheless. The cell is set when the verdict comes.
 #[derive(Debug, Clone, Default)]
-// RENAME Undecided -> UnconfirmedProposal
-pub struct Undecided(Arc<OnceLock<bool>>);
+pub struct UnconfirmedProposal(Arc<OnceLock<bool>>);
 
-impl Undecided {
+impl UnconfirmedProposal {
     /// A proposal that the log has accepted, but that this node does not show yet.
     pub(crate) fn already_accepted() -> Self {
         Self(Arc::new(OnceLock::from(true)))
@@ -34,8 +33,8 @@ impl Undecided {
     }
 }
 
-impl From<Undecided> for TransferError {
-    fn from(_: Undecided) -> Self {
+impl From<UnconfirmedProposal> for TransferError {
+    fn from(_: UnconfirmedProposal) -> Self {
         unavailable("no quorum answered in time, and the outcome is open")
     }
 }
@@ -77,7 +76,7 @@ impl<'a> OwnProposals<'a> {
         quorum_watch.abort();
         match event {
             Some(Event::Verdict { .. }) => Ok(()),
-            _ => Err(Undecided::default().into()),
+            _ => Err(UnconfirmedProposal::default().into()),
         }
     }
 
@@ -87,9 +86,9 @@ impl<'a> OwnProposals<'a> {
         self,
         make_command: impl FnOnce(TransactionId) -> Command,
         timeout: Duration,
-    ) -> Result<Verdict, Undecided> {
+    ) -> Result<Verdict, UnconfirmedProposal> {
         let (sender, receiver) = std::sync::mpsc::channel();
-        let undecided = Undecided::default();
+        let undecided = UnconfirmedProposal::default();
         let is_accepted = Arc::clone(&undecided.0);
         let on_event = move |_, event| {
             // The final event may come after this call has given up, so it is also stored for the holder of

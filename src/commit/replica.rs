@@ -25,7 +25,7 @@ use super::transfer::snapshots::SnapshotInstall;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
 use litefs_py_logic::cluster::{Command, Commit, Effect, State, Verdict};
 use litefs_py_logic::gate::Queued;
-use litefs_py_raft::{Applied, IncomingDatabase, Offered, Pages, Replica};
+use litefs_py_raft::{Applied, IncomingDatabase, OutgoingDatabase, PageReader, Replica};
 use litefs_py_store::{StoreError, off_worker};
 
 /// How long a purge waits for a database that an application keeps busy.
@@ -40,7 +40,7 @@ impl Replica for AllDatabases {
     /// Takes the state on top of which the log is replayed at the start. Databases whose files are missing or older
     /// than that state are marked to be fetched from another node.
     fn on_replay_start(&self, state: &State) -> io::Result<()> {
-        self.shared().proposer.note_state(state);
+        self.shared().proposer.skip_used_ids(state);
         self.shared().batches.take_state(state);
         self.shared().set_applications(state.applications());
         self.shared().set_learners(&state.registry().learners());
@@ -54,7 +54,7 @@ impl Replica for AllDatabases {
         if let Some(learners) = applied.learners {
             self.shared().set_learners(&learners);
         }
-        self.log_entries().apply(applied.entry, applied.command.as_ref(), applied.effect);
+        self.entry_applier().apply(applied.entry, applied.command.as_ref(), applied.effect);
     }
 
     /// Syncs all databases up to this entry, so that the log may be purged without dropping an entry that a file lacks.
@@ -62,14 +62,14 @@ impl Replica for AllDatabases {
         let databases = self.all();
         for database in &databases {
             // A stop of the node can cancel the applying of a large transaction, and the database then gets no further.
-            let is_cancelled = || self.shared().work.was_ended(&database.name);
+            let is_cancelled = || self.shared().work.was_cancelled(&database.name);
             // `shows` means that the entries are in the files, where readers see them. The text is for the timeout's
             // error.
             wait_until(
                 &database.name,
                 BUSY_TIMEOUT,
                 "to show all that is to be made durable",
-                || database.state().shows(up_to.index) || is_cancelled(),
+                || database.state().is_visible(up_to.index) || is_cancelled(),
             )?;
             if is_cancelled() {
                 return Err(io::Error::new(io::ErrorKind::ResourceBusy, "the node is stopping"));
@@ -79,18 +79,18 @@ impl Replica for AllDatabases {
     }
 
     /// Opens a database for sending to another node, as of the entry `at_least` or a later one.
-    fn offer(
+    fn open_for_sending(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> io::Result<Offered> {
-        self.visibility().wait_for_fold_of(name, FOLD_TIMEOUT);
+    ) -> io::Result<OutgoingDatabase> {
+        self.visibility().block_until_folded(name, FOLD_TIMEOUT);
         self.snapshot_source().open_for_sending(name, incarnation, at_least)
     }
 
     /// Opens this node's own copy, so that a sender can leave out the pages that this node has already.
-    fn open_local_pages(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
+    fn open_local_pages(&self, name: &DatabaseName) -> Option<Box<dyn PageReader>> {
         self.snapshot_source().open_local_copy(name)
     }
 
@@ -98,7 +98,7 @@ impl Replica for AllDatabases {
         self.find(name).is_some_and(|database| database.local_copy().is_at(position, incarnation))
     }
 
-    fn note_snapshot_sent(&self) {
+    fn note_snapshot_begun(&self) {
         count(&self.shared().counters.snapshots_sent);
     }
 
@@ -218,7 +218,9 @@ impl<'a> EntryApplier<'a> {
         // The deletion takes effect now, while earlier changes of the tree may still be queued. So it is noted, and a
         // lookup of this name waits until the tree has caught up.
         let tree_shows = |index| {
-            self.catalog.find(&DatabaseName::tree()).is_none_or(|tree| tree.state().shows(index))
+            self.catalog
+                .find(&DatabaseName::tree())
+                .is_none_or(|tree| tree.state().is_visible(index))
         };
         self.catalog.deletions().note(database, entry.index, tree_shows);
         // During the replay, files that hold a later entry belong to a newer database of this name, which may be open.

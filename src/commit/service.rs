@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::announcements::Announced;
+use super::announcements::TreeChange;
 use super::consensus::arbiter::{Arbiter, LocalHolder};
 use super::consensus::group::{GroupError, SharedGroup};
 use super::consensus::rpc::{
@@ -111,14 +111,14 @@ impl Service {
             }
             AnnounceCall::TAG => {
                 let (txid, keys) = AnnounceCall::read_request(request)?;
-                self.receive_announcement(Announced::Transaction(txid), keys).await;
+                self.receive_announcement(TreeChange::Transaction(txid), keys).await;
                 AnnounceCall::write_answer(&())
             }
             AnnounceRecordsCall::TAG => {
                 // The same, for changes of files that are logged as small records instead of a transaction.
                 let (directory, number, keys) = AnnounceRecordsCall::read_request(request)?;
                 self.receive_announcement(
-                    Announced::Records { node: from, directory, number },
+                    TreeChange::Records { node: from, directory, number },
                     keys,
                 )
                 .await;
@@ -143,10 +143,10 @@ impl Service {
     ///
     /// It returns only when this node's kernel can no longer serve those names from its cache. The other node waits for
     /// that before it answers its writer, so no reader here sees the old state after the write has returned.
-    async fn receive_announcement(&self, change: Announced, keys: Vec<u64>) {
+    async fn receive_announcement(&self, change: TreeChange, keys: Vec<u64>) {
         let databases = &self.databases;
         // Stored announcements are dropped once readers here see their change.
-        let is_shown = |change: &Announced| databases.announced_changes().is_shown(change);
+        let is_shown = |change: &TreeChange| databases.announced_changes().is_shown(change);
         let announcements = &databases.announcements;
         announcements.receive(change, keys.clone(), is_shown, std::time::Instant::now());
         if let Some(expiry) = announcements.kernel_cache_expiry(&keys) {
@@ -154,7 +154,7 @@ impl Service {
         }
         // While an application runs on this node, the kernel caches all names in its directory, whatever their keys. If
         // the application has just stopped running here, those have to expire too.
-        if let Some(time_left) = databases.shared().cache_time_left() {
+        if let Some(time_left) = databases.shared().sole_writer_cache_time_left() {
             tokio::time::sleep(time_left).await;
         }
     }
@@ -196,7 +196,7 @@ impl Service {
 
     /// Appends another node's command to the log, after fetching its staged file if this node lacks it.
     async fn propose(&self, from: NodeId, term: u64, command: Command) -> Result<(), GroupError> {
-        if let Some(commit) = command.commit()
+        if let Some(commit) = command.single_commit()
             && let Payload::Staged { sha256, len } = &commit.payload
         {
             self.group.fetch_staged(from, *sha256, *len).await?;

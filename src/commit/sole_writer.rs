@@ -39,8 +39,7 @@ impl Shared {
 
     /// The epoch in which only this node writes at this path, so that it has the newest version of each file there. If
     /// it has lost the grant without knowing that, the log refuses what it writes.
-    // RENAME own_epoch -> sole_writer_epoch
-    pub(crate) fn own_epoch(&self, path: &[u8]) -> Option<u64> {
+    pub(crate) fn sole_writer_epoch(&self, path: &[u8]) -> Option<u64> {
         self.epoch_here(self.applications.borrow().owner_of(path)?.1)
     }
 
@@ -60,12 +59,11 @@ impl Shared {
 
     /// Holds back the tree's next changes, because this node has just stopped being the sole writer of something.
     pub(crate) fn delay_tree_for_kernel_cache(&self) {
-        *self.cached_until.lock() = Some(Instant::now() + SOLE_WRITER_CACHE_EXPIRY);
+        *self.name_cache_expiry.lock() = Some(Instant::now() + SOLE_WRITER_CACHE_EXPIRY);
     }
 
     /// For how much longer the kernel may have names that other nodes can change now.
-    // RENAME cache_time_left -> sole_writer_cache_time_left
-    pub(crate) fn cache_time_left(&self) -> Option<Duration> {
-        self.cached_until.lock().and_then(|until| until.checked_duration_since(Instant::now()))
+    pub(crate) fn sole_writer_cache_time_left(&self) -> Option<Duration> {
+        self.name_cache_expiry.lock().and_then(|until| until.checked_duration_since(Instant::now()))
     }
 }

@@ -176,8 +176,8 @@ impl TestGroup {
         let Some(service) = self.log.service(self.me) else { return };
         let mut state = self.state.lock();
         for (entry, command) in entries.iter().skip(state.applied().index as usize) {
-            let effect = state.apply(*entry, command);
-            service.databases.log_entries().apply(*entry, Some(command), Some(effect));
+            let effect = state.apply_command(*entry, command);
+            service.databases.entry_applier().apply(*entry, Some(command), Some(effect));
         }
     }
 
@@ -195,11 +195,11 @@ impl Group for TestGroup {
         self.others.lock().clone()
     }
 
-    fn reaches(&self, _: NodeId) -> bool {
+    fn can_reach(&self, _: NodeId) -> bool {
         true
     }
 
-    fn in_touch(&self) -> bool {
+    fn has_quorum_contact(&self) -> bool {
         self.in_touch.load(Ordering::SeqCst)
     }
 
@@ -269,8 +269,13 @@ impl Group for TestGroup {
     ) -> BoxFuture<'_, Result<IncomingDatabase, GroupError>> {
         Box::pin(async move {
             let databases = &self.log.service(from).ok_or(GroupError::Starting)?.databases;
-            copy_database(&**databases, &name, (incarnation, at_least), &databases.shared().staged)
-                .map_err(GroupError::call)
+            copy_database(
+                &**databases,
+                &name,
+                (incarnation, at_least),
+                &databases.shared().staging_directory,
+            )
+            .map_err(GroupError::call)
         })
     }
 

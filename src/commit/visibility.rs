@@ -85,7 +85,7 @@ impl<'a> Visibility<'a> {
         }
         // Name a database that is late, for the error.
         let late =
-            self.catalog.lagging().into_iter().find(|database| !database.state().shows(index));
+            self.catalog.lagging().into_iter().find(|database| !database.state().is_visible(index));
         let name = late.map_or_else(|| "a database".to_owned(), |late| late.name.to_string());
         Err(BarrierError::NotShown { name, index })
     }
@@ -102,7 +102,7 @@ impl<'a> Visibility<'a> {
         let deadline = Instant::now() + timeout;
         let index = self.until_applied(timeout).await?;
         let Some(database) = self.catalog.find(name) else { return Ok(()) };
-        let shown = tokio::time::timeout_at(deadline, database.state().until_shown(index)).await;
+        let shown = tokio::time::timeout_at(deadline, database.state().until_visible(index)).await;
         shown.map_err(|_| BarrierError::NotShown { name: name.to_string(), index })
     }
 
@@ -140,18 +140,17 @@ impl<'a> Visibility<'a> {
     /// The second half of a barrier: waits until all databases show the entry of this index, which the log has applied.
     pub async fn until_all_show(self, index: u64) {
         for database in self.catalog.lagging() {
-            database.state().until_shown(index).await;
+            database.state().until_visible(index).await;
         }
     }
 
     /// How long the oldest applied entry of any database has been waiting to become visible.
     pub fn delay(self) -> Duration {
-        self.catalog.lagging().iter().map(|database| database.delay()).max().unwrap_or_default()
+        self.catalog.lagging().iter().map(|database| database.apply_lag()).max().unwrap_or_default()
     }
 
     /// Waits until this node shows the transaction `txid` of a database, but no longer than `timeout`.
-    // RENAME until_at -> try_until_shows_txid
-    pub async fn until_at(self, name: &DatabaseName, txid: u64, timeout: Duration) {
+    pub async fn try_until_shows_txid(self, name: &DatabaseName, txid: u64, timeout: Duration) {
         let shared = self.catalog.shared();
         let catalog = Arc::clone(self.catalog);
         let name = name.clone();
@@ -176,8 +175,7 @@ impl<'a> Visibility<'a> {
     }
 
     /// Waits until this node shows all that was committed to a database before the call, but no longer than `timeout`.
-    // RENAME catch_up -> try_barrier_of
-    pub async fn catch_up(self, name: &DatabaseName, timeout: Duration) {
+    pub async fn try_barrier_of(self, name: &DatabaseName, timeout: Duration) {
         let shared = self.catalog.shared();
         let catalog = Arc::clone(self.catalog);
         let name = name.clone();
@@ -196,11 +194,11 @@ impl<'a> Visibility<'a> {
         // An earlier run of the application on this node may have left pending commits, which the log will refuse. Send
         // them and wait for that, so that the new run does not read them.
         OptionFuture::from(
-            self.catalog.shared().pending.flush_commits_before(directory.as_bytes()),
+            self.catalog.shared().pending.flush_commits_preceding(directory.as_bytes()),
         )
         .await;
         for database in self.catalog.databases_in(directory) {
-            database.state().until_shown(index).await;
+            database.state().until_visible(index).await;
         }
     }
 
@@ -216,11 +214,11 @@ impl<'a> Visibility<'a> {
         let Ok(path) = str::from_utf8(path) else { return Ok(()) };
         let Some(index) = self.catalog.deletions().recent_index_of(path) else { return Ok(()) };
         let tree =
-            self.catalog.find(&DatabaseName::tree()).filter(|tree| !tree.state().shows(index));
+            self.catalog.find(&DatabaseName::tree()).filter(|tree| !tree.state().is_visible(index));
         let Some(tree) = tree else { return Ok(()) };
         let timeout = shared.settings.current().stall_timeout();
         let shown =
-            async move { tokio::time::timeout(timeout, tree.state().until_shown(index)).await };
+            async move { tokio::time::timeout(timeout, tree.state().until_visible(index)).await };
         match shared.runtime.spawn(shown).await {
             Ok(Ok(())) => Ok(()),
             _ => Err(TransferError::Unavailable(format!(
@@ -235,8 +233,7 @@ impl<'a> Visibility<'a> {
     /// For speed, some changes of files are logged as small records instead of transactions of the tree. A later
     /// transaction *folds* them into the tree's pages. Whoever copies the tree gets only its pages, and so has to wait
     /// for that. The wait ends early if there is no quorum, because the folding transaction could not be committed.
-    // RENAME wait_for_fold_of -> block_until_folded
-    pub(crate) fn wait_for_fold_of(self, name: &DatabaseName, timeout: Duration) -> bool {
+    pub(crate) fn block_until_folded(self, name: &DatabaseName, timeout: Duration) -> bool {
         if !name.is_tree() {
             return true;
         }

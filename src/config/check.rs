@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::parse::{ConfigError, Problem};
 use super::settings::engine_of;
-use super::{BackupTarget, Config, EngineKind, Format, UrlError, flat};
+use super::{BackupTarget, Config, EngineKind, Format, UrlError, flatten_settings};
 use litefs_py_base::member_address::{check_address, is_label};
 
 /// The limit of `raft.staged_above`, the size up to which a transaction is sent in the Raft log itself. Such a
@@ -277,7 +277,8 @@ fn check_notify(config: &Config, problems: &mut Problems) {
 /// Checks that the settings which only the other engine uses have their defaults.
 fn check_engine(config: &Config, problems: &mut Problems) {
     // `flat` lists all settings by their dotted keys, such as `write.lock_wait`.
-    let values = |config: &Config| flat(&serde_json::to_value(config).unwrap_or_default());
+    let values =
+        |config: &Config| flatten_settings(&serde_json::to_value(config).unwrap_or_default());
     let defaults = values(&Config::new("", 0, Vec::new()));
     for (key, value) in values(config) {
         if let Some(other) = engine_of(&key).filter(|engine| *engine != config.engine)

@@ -28,7 +28,7 @@ pub use check::{LITEFS_TTL_MAX, LITEFS_TTL_MIN};
 pub use litefs_py_base::EngineKind;
 pub use manual::{example, manual, schema};
 pub use notify::{Channel, Format, Receiver};
-pub use overlay::{ChangeError, ConfigView, Overlay, flat};
+pub use overlay::{ChangeError, ConfigView, Overlay, flatten_settings};
 pub use parse::{
     ConfigError, Problem, parse, parse_documents, parse_unchecked, parse_value, parse_yaml, show,
     show_changed,

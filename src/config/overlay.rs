@@ -95,8 +95,7 @@ impl Overlay {
     ///
     /// # Errors
     /// A change is no longer valid, because another version made it or the file has changed.
-    // RENAME over -> apply_to
-    pub fn over(&self, file: &Config) -> Result<Config, ChangeError> {
+    pub fn apply_to(&self, file: &Config) -> Result<Config, ChangeError> {
         let mut config = file.clone();
         let mut problems = Vec::new();
         for (key, value) in &self.0 {
@@ -121,7 +120,7 @@ impl Overlay {
     /// # Errors
     /// A key is unknown, a value is invalid, or a setting cannot be changed while the node runs.
     pub fn patched(&self, file: &Config, patch: &Value) -> Result<(Self, Config), ChangeError> {
-        let running = self.over(file)?;
+        let running = self.apply_to(file)?;
         let known = to_json(&running).map_err(|why| ChangeError::Invalid(vec![why.to_string()]))?;
         let Value::Object(patch) = patch else {
             let why = "the body must be an object, such as {\"log\": {\"level\": \"debug\"}}";
@@ -150,7 +149,7 @@ impl Overlay {
             return Err(ChangeError::Invalid(given.problems));
         }
         // Check the settings together.
-        let config = overlay.over(file)?;
+        let config = overlay.apply_to(file)?;
         // Refuse a URL that a parser may misread, such as one with a `/` in its password. Only the top-level settings of
         // this patch are checked, so that a URL which is stored already does not block other changes.
         let is_in_patch = |key: &str| patch.get(key).is_some_and(|value| !value.is_null());
@@ -194,8 +193,7 @@ fn adds_command(file: &Config, changed: &Config) -> bool {
 
 /// Flattens a configuration in JSON to its values by their dotted keys. A list is one value.
 #[must_use]
-// RENAME flat -> flatten_settings
-pub fn flat(tree: &Value) -> BTreeMap<String, Value> {
+pub fn flatten_settings(tree: &Value) -> BTreeMap<String, Value> {
     fn walk(into: &mut BTreeMap<String, Value>, name: &str, value: &Value) {
         match value {
             Value::Object(keys) => {
@@ -324,7 +322,10 @@ mod tests {
         assert_eq!(view.file["write"]["lock_wait"], "50ms");
         assert_eq!(view.running["write"]["lock_wait"], "20ms");
         let kept = serde_json::to_string(&overlay).unwrap();
-        assert_eq!(serde_json::from_str::<Overlay>(&kept).unwrap().over(&file).unwrap(), running);
+        assert_eq!(
+            serde_json::from_str::<Overlay>(&kept).unwrap().apply_to(&file).unwrap(),
+            running
+        );
         let (overlay, _) = overlay.patched(&file, &json!({"log": {"level": null}})).unwrap();
         assert!(!overlay.has("log.level") && overlay.has("write.lock_wait"));
         let (overlay, running) = overlay.patched(&file, &json!({"write": null})).unwrap();
@@ -354,8 +355,8 @@ mod tests {
         let (overlay, running) = patched(&values).unwrap();
         for key in live_keys() {
             assert!(overlay.has(key), "{key}");
-            let value = flat(&overlay.view(&example(), &running).unwrap().running);
-            assert_ne!(value[key], flat(&json!(example()))[key], "{key}");
+            let value = flatten_settings(&overlay.view(&example(), &running).unwrap().running);
+            assert_ne!(value[key], flatten_settings(&json!(example()))[key], "{key}");
         }
     }
 
@@ -428,6 +429,6 @@ mod tests {
         let Err(ChangeError::NeedsRestart(keys)) = patched(&patch) else { panic!() };
         assert_eq!(keys, ["members", "mount.path"]);
         let stale = Overlay([("mount.path".to_owned(), json!("/x"))].into());
-        assert!(stale.over(&example()).is_err());
+        assert!(stale.apply_to(&example()).is_err());
     }
 }

@@ -72,7 +72,7 @@ pub(super) fn engine_of(key: &str) -> Option<EngineKind> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{example, flat, shared_digests};
+    use super::super::{example, flatten_settings, shared_digests};
     use super::*;
 
     #[test]
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn the_schema_has_each_key_of_a_configuration() {
-        let values = flat(&serde_json::to_value(example()).unwrap());
+        let values = flatten_settings(&serde_json::to_value(example()).unwrap());
         assert_eq!(Vec::from_iter(values.keys()), Vec::from_iter(SETTINGS.keys()));
     }
 

@@ -413,8 +413,7 @@ pub struct BackupTarget {
 
 impl BackupSettings {
     /// Returns the greatest age that a restorable state can have, other than a named restore point.
-    // RENAME reach -> oldest_restorable_age
-    pub fn reach(&self) -> Duration {
+    pub fn oldest_restorable_age(&self) -> Duration {
         let kept = [(self.keep_daily, 1), (self.keep_weekly, 7), (self.keep_monthly, 31)];
         let ages = kept.map(|(count, days)| Duration::from_hours(u64::from(count) * days * 24));
         ages.into_iter().fold(self.keep, Duration::max)

@@ -85,13 +85,13 @@ impl Backlog {
         let mut payloads = payloads.into_iter();
         // `leader` stands in for the first payload, and so is used only if there is none.
         for payload in payloads.next().or(leader).into_iter().chain(payloads) {
-            self.push(EventRecord { index: entry.index, fact: payload });
+            self.push(EventRecord { index: entry.index, payload });
         }
     }
 
     /// Appends an event, interns its database's name, and evicts the oldest event if the queue is full.
     fn push(&mut self, mut record: EventRecord) {
-        match &mut record.fact {
+        match &mut record.payload {
             EventPayload::Position { database, .. } => match self.names.get(database) {
                 Some(known) => *database = Arc::clone(known),
                 None => _ = self.names.insert(Arc::clone(database)),
@@ -138,7 +138,7 @@ impl Backlog {
 
     /// Finds the index of the last entry that brought a database to this position (transaction id and checksum).
     pub fn index_of(&self, name: &DatabaseName, wanted: Position) -> Option<u64> {
-        let is_match = |record: &&EventRecord| match &record.fact {
+        let is_match = |record: &&EventRecord| match &record.payload {
             EventPayload::Position { database, position, .. } => {
                 *position == wanted && **database == *name
             }
@@ -154,8 +154,7 @@ pub struct EventRecord {
     /// The index of the event's log entry.
     pub index: u64,
     #[serde(rename = "fact")]
-    // RENAME fact -> payload
-    pub fact: EventPayload,
+    pub payload: EventPayload,
 }
 
 /// What an entry of the log did. An *incarnation* tells apart databases that had the same name at different times.
@@ -308,7 +307,7 @@ mod tests {
         let backlog = example();
         let first = backlog.records_after(0, 3).unwrap();
         assert_eq!((indexes(&first), first.until), (vec![1, 2, 4], 4));
-        assert_eq!(first.records[2].fact, EventPayload::Leader { term: 3 });
+        assert_eq!(first.records[2].payload, EventPayload::Leader { term: 3 });
         let rest = backlog.records_after(first.until, 3).unwrap();
         assert_eq!((indexes(&rest), rest.until), (vec![5], 6));
         assert_eq!(backlog.records_after(9, 3).unwrap().until, 9, "a cursor never goes back");
@@ -346,10 +345,8 @@ mod tests {
             EventPayload::Deleted { database, incarnation },
             EventPayload::Members(vec![member]),
         ];
-        let records = (1..)
-            .zip(payloads)
-            .map(|(index, payload)| EventRecord { index, fact: payload })
-            .collect();
+        let records =
+            (1..).zip(payloads).map(|(index, payload)| EventRecord { index, payload }).collect();
         let records = EventRange { after: 0, until: 5, records };
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("events");

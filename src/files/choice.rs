@@ -26,8 +26,7 @@ pub enum WritePattern {
     Emptied,
     /// They have only appended, but the bytes could not be added to the end of the newest version. Other appends never
     /// reach this module.
-    // RENAME Appended -> FailedAppend
-    Appended,
+    FailedAppend,
     /// They have emptied it and then written, so the content rests on no earlier version.
     Rewritten,
     /// They have changed some bytes, and may have computed those from the others.
@@ -51,20 +50,17 @@ pub enum Newest {
     /// An earlier attempt to publish this same draft made the newest version.
     Own,
     /// Another writer made it before the draft's first change.
-    // RENAME Earlier -> BeforeFirstWrite
-    Earlier,
+    BeforeFirstWrite,
     /// Another writer made it between the draft's first and last change.
-    // RENAME Meanwhile -> DuringWrites
-    Meanwhile,
+    DuringWrites,
     /// Another writer made it after the draft's last change.
-    // RENAME Later -> AfterLastWrite
-    Later,
+    AfterLastWrite,
 }
 
 impl Newest {
     /// Whether another writer has published a version since the draft's first change.
     fn has_overtaken(self) -> bool {
-        matches!(self, Self::Meanwhile | Self::Later)
+        matches!(self, Self::DuringWrites | Self::AfterLastWrite)
     }
 }
 
@@ -109,13 +105,11 @@ pub enum Choice {
     /// The bytes that the draft has changed are put onto the newest version.
     Merge,
     /// The draft has nothing that the newest version lacks. It is dropped, and its programs go on with that version.
-    // RENAME Yield -> Discard
-    Yield,
+    Discard,
     /// The draft goes to `lost+found`. Its programs get one error, and go on with the newest version.
     SetAsideAndGoOn,
     /// The draft goes to `lost+found`, and its programs get errors until they open the file again.
-    // RENAME SetAside -> SetAsideAndFailHandles
-    SetAside,
+    SetAsideAndFailHandles,
 }
 
 /// Decides what to do with a draft, without looking at any content.
@@ -125,13 +119,13 @@ pub fn choose(facts: PublishFacts) -> Choice {
     match pattern {
         // Another node has written the file after this one emptied it. On one disk, that write would be the result too.
         WritePattern::Emptied if newest.has_overtaken() && trigger != Trigger::Call => {
-            Choice::Yield
+            Choice::Discard
         }
         // The program, typically one that writes a log, can go on without the lines that were set aside.
-        WritePattern::Appended => Choice::SetAsideAndGoOn,
+        WritePattern::FailedAppend => Choice::SetAsideAndGoOn,
         // Memory cannot be shared between machines, and the other node had it first.
-        WritePattern::SharedMemory => Choice::SetAside,
-        _ if facts.is_too_late() => Choice::SetAside,
+        WritePattern::SharedMemory => Choice::SetAsideAndFailHandles,
+        _ if facts.is_too_late() => Choice::SetAsideAndFailHandles,
         _ if newest == Newest::Same => Choice::Publish,
         _ => Choice::Merge,
     }
@@ -170,14 +164,14 @@ pub fn choose_in_conflict(facts: PublishFacts, overlap: Overlap) -> Loser {
         // The draft is a whole file, and the newest version has changed only some bytes. The draft wins if a call such
         // as `close` publishes it. Otherwise the one that was written last wins.
         (WritePattern::Emptied | WritePattern::Rewritten, Overlap::Different) => {
-            if trigger != Trigger::Call && newest == Newest::Later {
+            if trigger != Trigger::Call && newest == Newest::AfterLastWrite {
                 Loser::Draft
             } else {
                 Loser::Newest
             }
         }
         // Here, equal bytes conflict too: two programs that increment the same old counter write the same number.
-        (WritePattern::InPlace | WritePattern::Appended | WritePattern::SharedMemory, _) => {
+        (WritePattern::InPlace | WritePattern::FailedAppend | WritePattern::SharedMemory, _) => {
             Loser::Draft
         }
     }
@@ -185,12 +179,12 @@ pub fn choose_in_conflict(facts: PublishFacts, overlap: Overlap) -> Loser {
 
 #[cfg(test)]
 mod tests {
-    use super::Newest::{Earlier, Later, Meanwhile, Own, Same};
+    use super::Newest::{AfterLastWrite, BeforeFirstWrite, DuringWrites, Own, Same};
     use super::Trigger::{Call, Late, Writeback};
-    use super::WritePattern::{Appended, Emptied, InPlace, Rewritten, SharedMemory};
+    use super::WritePattern::{Emptied, FailedAppend, InPlace, Rewritten, SharedMemory};
     use super::*;
 
-    const NEWEST: [Newest; 5] = [Same, Own, Earlier, Meanwhile, Later];
+    const NEWEST: [Newest; 5] = [Same, Own, BeforeFirstWrite, DuringWrites, AfterLastWrite];
 
     /// Returns the facts for a newest version that has changed only a part of the file.
     fn beside_a_part(pattern: WritePattern, newest: Newest, trigger: Trigger) -> PublishFacts {
@@ -201,12 +195,12 @@ mod tests {
     fn of_two_whole_files_only_a_late_one_is_set_aside() {
         let facts = |pattern, trigger| PublishFacts {
             pattern,
-            newest: Later,
+            newest: AfterLastWrite,
             is_newest_whole: true,
             trigger,
         };
         let choices = [Call, Writeback, Late].map(|trigger| choose(facts(Rewritten, trigger)));
-        assert_eq!(choices, [Choice::Merge, Choice::Merge, Choice::SetAside]);
+        assert_eq!(choices, [Choice::Merge, Choice::Merge, Choice::SetAsideAndFailHandles]);
         for trigger in [Call, Writeback] {
             let loser = |pattern| choose_in_conflict(facts(pattern, trigger), Overlap::Different);
             let losers = [Loser::Neither, Loser::Neither, Loser::Draft];
@@ -216,16 +210,20 @@ mod tests {
 
     #[test]
     fn each_case_has_one_choice() {
-        use Choice::{Merge, Publish, SetAside, SetAsideAndGoOn, Yield};
+        use Choice::{Discard, Merge, Publish, SetAsideAndFailHandles, SetAsideAndGoOn};
         let all = &[Call, Writeback, Late][..];
         // The columns are those of `NEWEST`.
         for (patterns, triggers, choices) in [
             (&[Emptied][..], &[Call][..], [Publish, Merge, Merge, Merge, Merge]),
-            (&[Emptied], &[Writeback, Late], [Publish, Merge, Merge, Yield, Yield]),
+            (&[Emptied], &[Writeback, Late], [Publish, Merge, Merge, Discard, Discard]),
             (&[Rewritten, InPlace], &[Call, Writeback], [Publish, Merge, Merge, Merge, Merge]),
-            (&[Rewritten, InPlace], &[Late], [Publish, Merge, Merge, SetAside, SetAside]),
-            (&[Appended], all, [SetAsideAndGoOn; 5]),
-            (&[SharedMemory], all, [SetAside; 5]),
+            (
+                &[Rewritten, InPlace],
+                &[Late],
+                [Publish, Merge, Merge, SetAsideAndFailHandles, SetAsideAndFailHandles],
+            ),
+            (&[FailedAppend], all, [SetAsideAndGoOn; 5]),
+            (&[SharedMemory], all, [SetAsideAndFailHandles; 5]),
         ] {
             for (&pattern, &trigger) in pairs(patterns, triggers) {
                 let found = NEWEST.map(|newest| choose(beside_a_part(pattern, newest, trigger)));

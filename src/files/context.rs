@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use super::held_locks::Lease;
+use super::held_locks::LeaseTiming;
 use super::kernel::Notifier;
 use super::leases::Leases;
 use super::open_files::OpenFiles;
@@ -43,7 +43,7 @@ impl Context {
     pub fn load(
         tree: Arc<Tree>,
         open_files: &Arc<OpenFiles>,
-        lease: Lease,
+        lease: LeaseTiming,
         start: Start,
     ) -> io::Result<Arc<Self>> {
         let runtime = tree.databases.cluster().runtime().clone();

@@ -43,8 +43,7 @@ impl Creator {
 
     /// Creates a file in an application's directory and opens it for writing, without a commit of its own. Returns
     /// `None` if that is not possible, and the caller has to [`make`](crate::Names::make) the file.
-    // RENAME create_ahead -> create_uncommitted
-    pub async fn create_ahead(
+    pub async fn create_uncommitted(
         &self,
         (parent, name): (FileId, &[u8]),
         new: &NewEntry,
@@ -53,7 +52,7 @@ impl Creator {
     ) -> Result<Option<FileInstance>> {
         // If the previous daemon has done the work, commit all waiting records, so that the name is not left behind.
         if let Some(instance) = created_before(&self.context.open_files, new.request, handle) {
-            return self.context.committer.commit_all().await.map(|()| Some(instance));
+            return self.context.committer.wait_for_all().await.map(|()| Some(instance));
         }
         // `writer` is this node's role as the only one that may write the directory.
         let Some(writer) = self.context.recorder.writer_of(parent) else { return Ok(None) };
@@ -65,11 +64,11 @@ impl Creator {
         let path = join(&self.context.tree.path(parent)?, name);
         let changed_entries = [parent];
         let scope = ChangeScope {
-            durability: Durability::Later,
+            durability: Durability::WithNextRecord,
             ..ChangeScope::new(&changed_entries, ChangeKind::NewName)
         };
         let make = |tables: &Tables<'_>| make_in(&self.context.tree, tables, parent, name, new);
-        let entry = match self.context.recorder.record(&writer, &scope, &make).await {
+        let entry = match self.context.recorder.record_or_decline(&writer, &scope, &make).await {
             Ok(Some(entry)) => entry,
             // The change needs a transaction, or the name exists. Both are left to the ordinary way.
             Ok(None) | Err(FileError::Errno(libc::EEXIST)) => return Ok(None),
@@ -99,7 +98,7 @@ impl Creator {
             return Ok(());
         }
         self.context.open_files.get(instance)?.draft.lock().save_best_effort();
-        let committed = self.context.committer.commit_all().await;
+        let committed = self.context.committer.wait_for_all().await;
         if committed.is_err() {
             self.content.release(instance, handle).await?;
         }

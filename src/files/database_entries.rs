@@ -74,11 +74,14 @@ impl DatabaseEntries {
             // A database gets its incarnation (the id of this life of its name) when its first transaction is applied.
             // If it has none, and has not applied the whole Raft log, that transaction is in its queue.
             let last_log_index = u64::MAX;
-            database.state().incarnation().is_none() && !database.state().shows(last_log_index)
+            database.state().incarnation().is_none() && !database.state().is_visible(last_log_index)
         });
         if has_queued_first_commit {
             let first_txid = 1;
-            databases.visibility().until_at(name, first_txid, FIRST_COMMIT_TIMEOUT).await;
+            databases
+                .visibility()
+                .try_until_shows_txid(name, first_txid, FIRST_COMMIT_TIMEOUT)
+                .await;
         }
     }
 
@@ -165,8 +168,7 @@ impl DatabaseEntries {
     }
 
     /// Whether something prevents an import under this name.
-    // RENAME is_in_the_way -> is_import_blocked
-    pub fn is_in_the_way(&self, database: &DatabaseName) -> Result<bool> {
+    pub fn is_import_blocked(&self, database: &DatabaseName) -> Result<bool> {
         let path = database.as_str();
         // No directory on the path may be a database or a file.
         for (end, _) in path.match_indices('/') {

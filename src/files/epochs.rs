@@ -118,7 +118,7 @@ impl Epochs {
             .commit_pending(directory.as_bytes(), VERDICT_TIMEOUT)
             .await?;
         // Wait for the changes of names and files that were acknowledged before a quorum had them.
-        self.context.committer.commit_all().await
+        self.context.committer.wait_for_all().await
     }
 
     /// Fences all drafts in the directory: what is unpublished goes to `lost+found`, and the handles that are open

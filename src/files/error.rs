@@ -3,7 +3,7 @@
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Txid};
 use litefs_py_blocks::BlockError;
-use litefs_py_commit::Undecided;
+use litefs_py_commit::UnconfirmedProposal;
 
 /// Why an operation on a file has failed.
 #[derive(Debug, thiserror::Error)]
@@ -28,7 +28,7 @@ pub enum FileError {
     Cluster(#[from] TransferError),
     /// A transaction of the tree may still be committed, with this number.
     #[error("no quorum answered in time, and the outcome is open")]
-    Undecided(Undecided, Txid),
+    Undecided(UnconfirmedProposal, Txid),
     #[error("the disk failed: {0}")]
     Io(#[from] std::io::Error),
     #[error("the tree of files cannot be read or changed: {0}")]

@@ -225,8 +225,7 @@ impl Fetcher {
 
     /// Fetches one block now, outside of the rounds. If nobody provides it, [`Self::block_status`] shows a problem
     /// before this returns. Blocks the calling thread.
-    // RENAME fetch_block -> fetch_now
-    pub fn fetch_block(&self, block: &Block) -> std::result::Result<Content, BlockError> {
+    pub fn fetch_now(&self, block: &Block) -> std::result::Result<Content, BlockError> {
         let content = block_on(self.tree.blocks.fetch(*block, self.tree.quorums()));
         if let Some(absence) = content.as_ref().err().and_then(BlockError::absence) {
             let is_first_absence = self.progress.lock().absent.is_empty();
@@ -249,7 +248,7 @@ impl Fetcher {
     /// may have.
     fn share_progress(&self, progress: &FetchProgress) {
         let cursor = if progress.lacks_blocks_of_others() { 0 } else { progress.cursor };
-        self.tree.blocks.progress.store(cursor, Ordering::Release);
+        self.tree.blocks.complete_up_to.store(cursor, Ordering::Release);
     }
 
     /// Fetches these blocks at the same time, and notes each failure. It returns an error only for a cause that would

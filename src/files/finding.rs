@@ -14,7 +14,7 @@ use super::error::Result;
 use super::tables::{Action, Entry, ExpectedKind, FileId, Name, Tables, join};
 use super::tree::Tree;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::IgnoredUsers;
+use litefs_py_commit::IgnoredPrograms;
 use litefs_py_commit::file_api::DatabaseFiles;
 use litefs_py_logic::life_cycle::CONVERSION_LOCK;
 
@@ -100,7 +100,7 @@ pub fn find_to_change(
 
 /// Returns the id of the entry if this is its only name, so that removing the name removes the file.
 pub fn file_if_last_link(entry: &Entry) -> Option<FileId> {
-    (entry.hard_links == 0).then_some(entry.id)
+    (entry.extra_names == 0).then_some(entry.id)
 }
 
 /// Removes the name under which `entry` was found. It fails if the entry is not of the `expected` kind.
@@ -125,7 +125,7 @@ pub fn was_used_as_ordinary_file(tables: &Tables<'_>, path: &[u8]) -> Result<boo
             return Ok(true);
         }
     }
-    Ok(tables.entries().file_at(path)?.is_some_and(|entry| entry.size > 0 || entry.hard_links > 0))
+    Ok(tables.entries().file_at(path)?.is_some_and(|entry| entry.size > 0 || entry.extra_names > 0))
 }
 
 /// Returns the path of the database file, if `path` has the suffix of a companion.
@@ -169,10 +169,12 @@ impl Tree {
         };
         // A database gets its incarnation with its first commit.
         let is_uncommitted = database.state().incarnation().is_none();
-        if is_uncommitted && !database.is_open() && self.read(is_file_used_or_removed)? {
+        if is_uncommitted && !database.has_open_handles() && self.read(is_file_used_or_removed)? {
             // This fails if a program has opened the database meanwhile. `Nobody` means that any open handle counts.
-            let is_discarded =
-                self.databases.ordinary_files().discard_empty(&database.name, IgnoredUsers::Nobody);
+            let is_discarded = self
+                .databases
+                .ordinary_files()
+                .discard_empty(&database.name, IgnoredPrograms::Nobody);
             if is_discarded {
                 return Ok(None);
             }
@@ -217,8 +219,12 @@ mod tests {
         tables.entries().link(&file, tables.next_number().unwrap(), ROOT, b"b").unwrap();
         for (name, last_of) in [(b"a", None), (b"b", Some(file.id))] {
             let name = Name::new(ROOT, name);
-            remove_entry(&tables, &tables.entries().existing(&name).unwrap(), ExpectedKind::File)
-                .unwrap();
+            remove_entry(
+                &tables,
+                &tables.entries().existing_by_name(&name).unwrap(),
+                ExpectedKind::File,
+            )
+            .unwrap();
             assert_eq!(
                 tables.take_performed(),
                 [Action::Remove { name, expected: ExpectedKind::File, last_of }]

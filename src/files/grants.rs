@@ -65,8 +65,7 @@ impl Tree {
 
     /// Like [`Self::check_grant`], for a change of an entry. The change shows under each of the entry's names, so all
     /// of them are checked. An entry that has lost its last name belongs to no application.
-    // RENAME check_grant_of -> check_grant_of_entry
-    pub fn check_grant_of(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
+    pub fn check_grant_of_entry(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
         let cluster = self.databases.cluster();
         // A file can have thousands of names, which need not be read if this node may write all applications'
         // directories.
@@ -99,7 +98,7 @@ impl Tree {
 
     /// Returns the epoch of this node's grant at this path, or `None` if this node is not the sole writer there.
     pub fn own_epoch(&self, path: &[u8]) -> Option<u64> {
-        self.databases.cluster().own_epoch(path)
+        self.databases.cluster().sole_writer_epoch(path)
     }
 
     /// Whether this node is the sole writer of this file, or of the entries in this directory.
@@ -139,7 +138,7 @@ impl Tree {
     pub fn check_move(&self, tables: &Tables<'_>, entry: &Entry, new_name: &Name) -> Result<()> {
         let applications = self.databases.cluster().applications();
         // It takes at least two applications, and a file with several names: the entry itself, or one below it.
-        if applications.all().nth(1).is_none() || !(entry.is_directory() || entry.hard_links > 0) {
+        if applications.all().nth(1).is_none() || !(entry.is_directory() || entry.extra_names > 0) {
             return Ok(());
         }
         let entries = tables.entries();

@@ -72,12 +72,12 @@ impl Notifier {
         let mut cache = open.cache.lock();
         cache.changes += 1;
         if draft.state.may_be_mapped() {
-            cache.earlier.extend(earlier);
+            cache.superseded_drafts.extend(earlier);
         }
-        if !std::mem::replace(&mut cache.is_scheduled, true) {
+        if !std::mem::replace(&mut cache.is_invalidation_scheduled, true) {
             let open = Arc::clone(open);
             self.pool.start(move || {
-                open.cache.lock().is_scheduled = false;
+                open.cache.lock().is_invalidation_scheduled = false;
                 drop_cache(&open, kernel.as_ref());
             });
         }
@@ -102,6 +102,6 @@ fn drop_cache(open: &OpenFile, kernel: &dyn Kernel) {
     let mut cache = open.cache.lock();
     cache.invalidated = cache.invalidated.max(changes);
     if cache.invalidated == cache.changes {
-        cache.earlier.clear();
+        cache.superseded_drafts.clear();
     }
 }

@@ -32,7 +32,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::error::{FileError, Result};
-use super::held_locks::{HeldLocks, Holder, Lease, Renewal};
+use super::held_locks::{HeldLocks, Holder, LeaseTiming, Renewal};
 use super::instance::FileInstance;
 use super::open::OpenFile;
 use super::open_files::OpenFiles;
@@ -48,7 +48,7 @@ pub struct LeaseRow {
     number: i64,
 }
 
-impl Lease {
+impl LeaseTiming {
     /// How often the background job runs: every 2 s for a lease of 15 s.
     fn period(self) -> Duration {
         self.time * 2 / 15
@@ -77,7 +77,7 @@ pub struct Leases {
     tree: Arc<Tree>,
     queue: Arc<CommitQueue>,
     open_files: Arc<OpenFiles>,
-    timing: Lease,
+    timing: LeaseTiming,
     held: Arc<HeldLocks>,
     /// When the last renewal began. The mutex is held while the tree's locks are changed, so those changes take turns.
     last_renewal: tokio::sync::Mutex<Option<Instant>>,
@@ -88,7 +88,7 @@ impl Leases {
         tree: &Arc<Tree>,
         queue: &Arc<CommitQueue>,
         open_files: &Arc<OpenFiles>,
-        timing: Lease,
+        timing: LeaseTiming,
         start: Start,
     ) -> Self {
         Self {
@@ -111,8 +111,7 @@ impl Leases {
     }
 
     /// Returns the open file. Fails with EIO if it is fenced, or has a lock that another node may have taken over.
-// RENAME usable -> open_unless_fenced
-    pub fn usable(&self, instance: FileInstance) -> Result<Arc<OpenFile>> {
+    pub fn open_unless_fenced(&self, instance: FileInstance) -> Result<Arc<OpenFile>> {
         // After a pause, the holder must not overwrite the work of the next one.
         if self.held.has_lapsed(instance.file) {
             return Err(FileError::refused(
@@ -206,7 +205,9 @@ impl Leases {
     /// Returns the nodes that have a lock outside the directories whose grant they have. The tables store node ids as
     /// `i64`.
     fn nodes_in_need_of_a_lease(&self, tables: &Tables<'_>) -> Result<BTreeSet<i64>> {
-        tables.leases().nodes_in_need(|path| Some(self.tree.grant_of(path)?.node.0.cast_signed()))
+        tables
+            .leases()
+            .nodes_that_need_a_lease(|path| Some(self.tree.grant_of(path)?.node.0.cast_signed()))
     }
 
     /// Returns the nodes that need a lease, and have none.

@@ -85,7 +85,7 @@ pub use error::FileError;
 pub use expiry::{BlockRows, Hold, Retention};
 pub use fetching::Fetcher;
 pub use finding::Found;
-pub use held_locks::{Holder, Lease};
+pub use held_locks::{Holder, LeaseTiming};
 pub use instance::{FileInstance, file_of_inode, inode_of};
 pub use kernel::{Kernel, Notifier};
 pub use links::Links;

@@ -60,12 +60,12 @@ impl Links {
         let tree = Arc::clone(&self.context.tree);
         let link = move |tables: &Tables<'_>| {
             let file = tables.entries().named(instance.file)?.ok_or(Errno(libc::ENOENT))?;
-            tree.check_grant_of(tables, file.id)?;
+            tree.check_grant_of_entry(tables, file.id)?;
             // A database has a regular entry too, so only its path reveals it.
             if !matches!(file.kind(), libc::S_IFREG | libc::S_IFLNK)
                 || tree.database_at(&tables.entries().path(file.id)?)?.is_some()
             {
-                return Err(Self::no_link());
+                return Err(Self::unlinkable_kind_error());
             }
             match find_to_change(&tree, tables, parent, &name)? {
                 Found::Nothing => {
@@ -75,7 +75,7 @@ impl Links {
                     // Each further name is a row of its own, which needs an id.
                     let row = tables.next_number()?;
                     tables.perform(Action::Link { file: file.id, row, name: name.clone() })?;
-                    tables.entries().existing(&name)
+                    tables.entries().existing_by_name(&name)
                 }
                 // The kernel has resent the request after a restart of the daemon, which had made the link already.
                 Found::Entry(entry) if request.is_resent && entry.id == file.id => Ok(entry),
@@ -91,8 +91,7 @@ impl Links {
     }
 
     /// Returns the error for a kind of file that cannot have hard links.
-    // RENAME no_link -> unlinkable_kind_error
-    pub fn no_link() -> FileError {
+    pub fn unlinkable_kind_error() -> FileError {
         let why = "a database, a socket or a pipe cannot have hard links; copy it, or use a symbolic link";
         FileError::refused(libc::EPERM, why)
     }
@@ -116,10 +115,10 @@ impl Links {
         let _hold = self.context.tree.holds.take();
         let mut retries = 0;
         let (entry, pieces, path) = loop {
-            let upload = self.context.sender.send_ahead(open).await?;
+            let upload = self.context.sender.upload_rest(open).await?;
             let unnamed = unnamed.clone();
             let name = name.to_vec();
-            let kind = ChangeKind::Content(upload.bytes());
+            let kind = ChangeKind::Content(upload.unstored_bytes());
             let tree = Arc::clone(&self.context.tree);
             let insert = move |tables: &Tables<'_>| {
                 let at_name = find_to_change(&tree, tables, parent, &name)?;
@@ -132,7 +131,7 @@ impl Links {
                 tables.contents().set(&mut entry, &pieces, unnamed.size)?;
                 Ok((entry, pieces, tables.entries().path(unnamed.id)?))
             };
-            match self.context.queue.change_for_caller(kind, insert).await {
+            match self.context.queue.submit_and_await_verdict(kind, insert).await {
                 Err(FileError::PieceGone | FileError::VotersChanged)
                     if retries < UPLOAD_RETRIES_MAX =>
                 {

@@ -34,8 +34,7 @@ impl Tree {
     }
 
     /// Returns the entry with this id, together with the ids of its pieces.
-    // RENAME version -> entry_with_pieces
-    pub fn version(&self, id: FileId) -> Result<Option<EntryWithPieces>> {
+    pub fn entry_with_pieces(&self, id: FileId) -> Result<Option<EntryWithPieces>> {
         let read_if_at_most = |tables: &Tables<'_>, bytes_max| {
             let entry = tables.entries().get(id)?.filter(|entry| entry.size <= bytes_max);
             entry.map(|entry| Ok((entry, tables.entries().pieces(id)?))).transpose()

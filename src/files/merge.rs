@@ -41,8 +41,7 @@ impl Upload {
     }
 
     /// Returns the size of the pieces that the committing transaction has to store.
-    // RENAME bytes -> unstored_bytes
-    pub fn bytes(&self) -> u64 {
+    pub fn unstored_bytes(&self) -> u64 {
         self.unstored.values().map(|piece| piece.bytes().len() as u64).sum()
     }
 
@@ -54,7 +53,7 @@ impl Upload {
     /// Returns the id of one piece, and first stores the piece if it is local.
     fn store_piece(&self, tables: &Tables<'_>, index: usize) -> Result<PieceId> {
         match self.unstored.get(&index) {
-            Some(piece) => tables.pieces().store(piece),
+            Some(piece) => tables.pieces().store_uploaded(piece),
             None => Ok(self.stored_id(index)),
         }
     }
@@ -150,7 +149,7 @@ impl Difference {
                 Some(mut bytes) => {
                     // The last piece ends with the file.
                     bytes.truncate((size - index as u64 * PIECE_BYTES) as usize);
-                    tables.pieces().store(&Piece::new(bytes))?
+                    tables.pieces().store_uploaded(&Piece::new(bytes))?
                 }
                 None => upload.store_piece(tables, index)?,
             };

@@ -112,7 +112,7 @@ impl OpenFiles {
         let suspects: Vec<_> = candidates
             .iter()
             .filter_map(|instance| self.get(*instance).ok())
-            .filter(|open| open.draft.lock().state.users.sharing != Sharing::Nothing)
+            .filter(|open| open.draft.lock().state.users.sharing != Sharing::NotJoined)
             .collect();
         *candidates = suspects.iter().map(|open| open.instance).collect();
         suspects
@@ -175,7 +175,7 @@ impl OpenFiles {
                 let kernel_has_same_version =
                     self.cached_versions.lock().remove(&instance) == Some(entry.version);
                 let open = OpenFile::new(Draft::new(&self.directory, instance, entry, pieces));
-                open.cache.lock().matches_draft = kernel_has_same_version;
+                open.cache.lock().has_no_pages_of_other_version = kernel_has_same_version;
                 Arc::new(open)
             });
         }
@@ -222,8 +222,7 @@ impl OpenFiles {
     /// The instance is `preferred`, or else the newest open one. It must be unchanged, and not fenced, because fenced
     /// handles could write again through the database. If there is none, the database gets an unused number, for which
     /// `is_database` is false. `attach` gets the instance and its handles, each with whether it may write.
-    // RENAME hand_over -> pass_to_database
-    pub fn hand_over(
+    pub fn pass_to_database(
         &self,
         entry: &Entry,
         preferred: Option<FileInstance>,
@@ -292,7 +291,7 @@ mod tests {
     }
 
     fn close(files: &OpenFiles, open: &OpenFile) {
-        open.cache.lock().matches_draft = true;
+        open.cache.lock().has_no_pages_of_other_version = true;
         open.draft.lock().state.handles.clear();
         files.close_if_unused(FIRST);
     }

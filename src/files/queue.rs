@@ -37,7 +37,7 @@ use super::tables::{PIECE_BYTES, Tables};
 use super::tree::Tree;
 use super::waiting::VerdictWait;
 use litefs_py_base::Txid;
-use litefs_py_commit::Undecided;
+use litefs_py_commit::UnconfirmedProposal;
 
 /// The most content in one transaction. That still fits into an entry of the Raft log, and does not hold up the commits
 /// of the programs' databases for long.
@@ -91,7 +91,7 @@ trait QueuedWork: Send {
 enum Answer<T> {
     Final(Result<T>),
     /// The closure has returned this value in the transaction with this number, which has no verdict yet.
-    Undecided(T, Undecided, Txid),
+    Undecided(T, UnconfirmedProposal, Txid),
 }
 
 /// The only implementation of [`QueuedWork`].
@@ -257,8 +257,7 @@ impl CommitQueue {
     /// It waits for the verdict, because the program takes an error to mean that nothing has changed. The kernel may
     /// keep a directory locked during that wait. So this first confirms that a quorum answers, and fails at once in an
     /// outage.
-    // RENAME change_for_caller -> submit_and_await_verdict
-    pub async fn change_for_caller<T: Send + 'static>(
+    pub async fn submit_and_await_verdict<T: Send + 'static>(
         &self,
         kind: ChangeKind,
         work: impl Fn(&Tables<'_>) -> Result<T> + Send + 'static,

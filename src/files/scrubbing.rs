@@ -46,7 +46,7 @@ impl Scrubber {
             };
             *allowed_bytes -= block.bytes as f64;
             std::fs::write(&path, (block.id + 1).to_string())?;
-            let progress = tree.blocks.progress.load(Ordering::Acquire);
+            let progress = tree.blocks.complete_up_to.load(Ordering::Acquire);
             if (1..=progress).contains(&published) {
                 tree.blocks.store.scrub(&block)?;
             }

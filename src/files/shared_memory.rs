@@ -74,7 +74,7 @@ pub fn note_lock(
 /// Whether the holder's handle belongs to this open file, and allows a shared, writable mapping.
 fn can_map(holder: Holder, open: &OpenFile) -> bool {
     let openers = &open.draft.lock().state.users.openers;
-    holder.handle.and_then(|handle| openers.get(&handle)).is_some_and(|opener| opener.may_map)
+    holder.handle.and_then(|handle| openers.get(&handle)).is_some_and(|opener| opener.is_read_write)
 }
 
 /// Whether this node had the lock first: another local locker uses the same open file, and nobody here has joined.
@@ -83,12 +83,12 @@ fn was_locked_here_first(held: &HeldLocks, locker: Locker, open: &OpenFile) -> b
     let state = &open.draft.lock().state;
     let uses_this_file =
         |holder: &Holder| holder.handle.is_some_and(|handle| state.handles.contains_key(&handle));
-    state.users.sharing == Sharing::Nothing
+    state.users.sharing == Sharing::NotJoined
         && other_lockers.iter().any(|(_, holder)| uses_this_file(holder))
 }
 
 fn has_stale_memory(open: &OpenFile) -> bool {
-    open.draft.lock().state.users.sharing == Sharing::Memory
+    open.draft.lock().state.users.sharing == Sharing::StaleMemory
 }
 
 /// Fails if a locker that has joined another node's lock is about to register as a reader in its copy of the memory.
@@ -106,9 +106,9 @@ pub async fn check_lock(
     }
     for open in open_files.of_file(locker.file) {
         let has_joined = match &open.draft.lock().state.users.sharing {
-            Sharing::Nothing => false,
-            Sharing::Lock(lockers) => lockers.contains(&locker),
-            Sharing::Memory => true,
+            Sharing::NotJoined => false,
+            Sharing::Joined(lockers) => lockers.contains(&locker),
+            Sharing::StaleMemory => true,
         };
         // If the daemon may not read the thread's mappings in `/proc`, it assumes that the file is mapped.
         let is_mapped = move || has_mapped(thread, inode_of(locker.file)).unwrap_or(true);
@@ -131,10 +131,10 @@ fn refusal(errno: i32, memory: &OpenFile) -> FileError {
 /// Notes that a program has changed this byte of the draft through a mapping. That makes the file shared memory if a
 /// locker that has joined still has its shared lock, and has not protected the byte by an exclusive lock.
 pub fn note_store(tree: &Tree, draft: &mut Draft, byte: u64) -> Result<()> {
-    let Sharing::Lock(lockers) = draft.state.users.sharing.clone() else { return Ok(()) };
+    let Sharing::Joined(lockers) = draft.state.users.sharing.clone() else { return Ok(()) };
     for locker in lockers {
         if tree.read(|tables| tables.locks().has_shared_but_no_exclusive_on(locker, byte))? {
-            draft.state.users.sharing = Sharing::Memory;
+            draft.state.users.sharing = Sharing::StaleMemory;
             draft.save_best_effort();
         }
     }
@@ -156,7 +156,7 @@ pub async fn check_write(context: &Context, written: &OpenFile, thread: u32) -> 
         // The writing process, or one of its ancestors, must have a lock on the memory.
         let writer = Lineage::for_thread(thread);
         if !held.has_lock(|locker, holder| {
-            locker.file == memory.instance.file && holder.acts_for(&writer)
+            locker.file == memory.instance.file && holder.covers(&writer)
         }) {
             continue;
         }

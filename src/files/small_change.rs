@@ -41,8 +41,7 @@ pub struct SmallChange(Vec<(usize, ChangedPiece)>);
 /// Whether the draft is sparse: programs have written at most a quarter of the bytes of the pieces that they have
 /// touched, and stay within the limits above. Patches then suit it better than blocks. If the written ranges cannot be
 /// read, the result is false, because blocks suit any change.
-// RENAME is_sparse -> has_small_distant_writes
-pub fn is_sparse(draft: &mut Draft) -> bool {
+pub fn has_small_distant_writes(draft: &mut Draft) -> bool {
     // A write either copies its piece to this node's disk, which gives it the id `LOCAL`, or is kept as an overwrite on
     // top of the old piece.
     let copied_pieces = draft.pieces.iter().filter(|id| **id == LOCAL).count();
@@ -59,7 +58,7 @@ impl SmallChange {
     /// is unknown, or if a part of the draft was uploaded already.
     pub fn from_draft(tree: &Tree, draft: &mut Draft) -> Result<Option<Self>> {
         let Some(base) = &draft.base else { return Ok(None) };
-        if !draft.sent.is_empty() {
+        if !draft.sent.has_not_begun() {
             return Ok(None);
         }
         // Collect the base's id for the index of each changed piece. A piece with overwrites keeps its id, so comparing
@@ -72,7 +71,8 @@ impl SmallChange {
             .map(|index| (index, base_at(index)))
             .collect();
         let has_few_pieces = changed.len() <= ALWAYS_SMALL_PIECES;
-        if changed.len() > SPARSE_PIECES_MAX || !(has_few_pieces || is_sparse(draft)) {
+        if changed.len() > SPARSE_PIECES_MAX || !(has_few_pieces || has_small_distant_writes(draft))
+        {
             return Ok(None);
         }
         let mut change = Self(Vec::new());
@@ -94,7 +94,7 @@ impl SmallChange {
         let bytes = |(_, piece): &(usize, ChangedPiece)| match piece {
             ChangedPiece::Hole => 0,
             ChangedPiece::Whole(bytes) => bytes.len(),
-            ChangedPiece::Patch(patch) => patch.bytes(),
+            ChangedPiece::Patch(patch) => patch.changed_len(),
         };
         self.0.iter().map(bytes).sum()
     }
@@ -121,13 +121,13 @@ impl SmallChange {
                     NewPiece::Hole
                 }
                 ChangedPiece::Whole(bytes) => {
-                    *id = tables.pieces().id_for(bytes)?;
+                    *id = tables.pieces().find_or_allocate_id(bytes)?;
                     NewPiece::Whole { id: *id, bytes: bytes.clone() }
                 }
                 ChangedPiece::Patch(patch) => {
                     // The id of a patch encodes the cost of reading its chain of patches, and whether that chain begins
                     // outside the tree. Both follow from its base, the present `*id`.
-                    *id = patch_id(tables.next_number()?, *id, patch.bytes());
+                    *id = patch_id(tables.next_number()?, *id, patch.changed_len());
                     NewPiece::Patch { id: *id, patch: patch.clone() }
                 }
             };
@@ -146,7 +146,7 @@ impl ChangedPiece {
             && let Ok(old) = tree.read(|tables| tables.pieces().read(base))
         {
             let patch = Patch::between(&old, &bytes);
-            if patch.bytes() * 2 < bytes.len() && can_be_patched(base, patch.bytes()) {
+            if patch.changed_len() * 2 < bytes.len() && can_be_patched(base, patch.changed_len()) {
                 return Self::Patch(patch);
             }
         }

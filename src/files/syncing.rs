@@ -68,7 +68,7 @@ impl Syncer {
         let publish = |open| self.publisher.publish(open, Cause::Sync(thread));
         let published: Result<()> =
             join_all(open_files.iter().map(publish)).await.into_iter().collect();
-        self.context.committer.commit_all().await?;
+        self.context.committer.wait_for_all().await?;
         if !self.context.tree.databases.cluster().commit_pending(b"", VERDICT_TIMEOUT).await? {
             let why = "the cluster has refused commits of an application with write-behind";
             return Err(FileError::refused(libc::EIO, why));
@@ -79,14 +79,14 @@ impl Syncer {
     /// Whether there is nothing that only this node has.
     fn has_nothing(&self) -> bool {
         self.context.open_files.all().iter().all(|open| !open.draft.lock().state.is_unpublished())
-            && self.context.committer.uncommitted().is_empty()
-            && self.context.tree.databases.cluster().pending().age().is_none()
+            && self.context.committer.uncommitted_runs().is_empty()
+            && self.context.tree.databases.cluster().pending().oldest_commit_age().is_none()
     }
 
     /// Syncs all that only this node has to its disk, so that it survives a power loss. Blocks the calling thread.
     fn keep(&self) -> Result<()> {
         self.context.tree.databases.cluster().pending().sync_to_disk();
-        let mut kept = self.context.committer.sync_journal();
+        let mut kept = self.context.committer.sync_records();
         for open in self.context.open_files.all() {
             let mut draft = open.draft.lock();
             if draft.state.is_unpublished() {

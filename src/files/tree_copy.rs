@@ -53,7 +53,7 @@ impl TreeCopy {
     pub fn open(path: &Path, source: BlockSource) -> Result<Self> {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
         let sql = Connection::open_with_flags(immutable_uri(path), flags)?;
-        old_formats::tree::show_as_raised(&sql)?;
+        old_formats::tree::view_as_current_schema(&sql)?;
         Ok(Self { sql, source, recent: RefCell::default() })
     }
 
@@ -162,7 +162,7 @@ impl TreeCopy {
             let len = (run.len() as u64 * PIECE_BYTES).min(entry.size - offset);
             if first != HOLE && len > 0 {
                 // If the piece is a patch, `base` is the piece that it is based on.
-                let (base, patches) = tables.pieces().unpatched(first)?;
+                let (base, patches) = tables.pieces().chain_of(first)?;
                 let block = match block_of(base) {
                     Some((id, _)) => Some(tables.blocks().get(id)?.ok_or(FileError::PieceGone)?),
                     None => None,

@@ -37,7 +37,7 @@ pub fn unpack(tree: &Path, source: BlockSource, into: &Path) -> Result<usize> {
     let mut first_names = BTreeMap::new();
     for (path, entry) in &entries {
         let mut link_to = None;
-        if entry.hard_links > 0 {
+        if entry.extra_names > 0 {
             let first_name = *first_names.entry(entry.id).or_insert(path);
             if first_name != path {
                 link_to = Some(into.join(first_name));

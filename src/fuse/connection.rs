@@ -19,7 +19,7 @@ use std::time::Duration;
 use rustix::fs::{FileType, fstat};
 
 use super::device::Device;
-use super::helper::{Call, Helper};
+use super::helper::{Helper, HelperCall};
 use super::ring::Rings;
 
 /// All descriptors of one mount. The kernel ends the mount when the last copy of them is closed, in whichever
@@ -86,8 +86,7 @@ impl Connection {
     /// With devices, the number is the count of requests read. With rings, the kernel does not say whether a request
     /// waits. So each call sends a numbered ping to the workers, and the result is the oldest ping that one of them has
     /// not seen.
-    // RENAME waiting_request -> probe_progress
-    pub fn waiting_request(&self) -> Option<u64> {
+    pub fn probe_progress(&self) -> Option<u64> {
         if let Some(rings) = &self.rings {
             return rings.ping();
         }
@@ -104,8 +103,7 @@ impl Connection {
     }
 
     /// Whether [`Self::leave`] was called.
-    // RENAME is_left -> is_handed_over
-    pub fn is_left(&self) -> bool {
+    pub fn is_handed_over(&self) -> bool {
         self.left.load(Ordering::Acquire)
     }
 
@@ -124,8 +122,7 @@ impl Connection {
     }
 
     /// Takes ownership of a backing file that the previous daemon registered under this id.
-    // RENAME known_backing -> adopt_backing
-    pub fn known_backing(self: &Arc<Self>, id: u32) -> BackingId {
+    pub fn adopt_backing(self: &Arc<Self>, id: u32) -> BackingId {
         BackingId { connection: Arc::clone(self), id }
     }
 
@@ -158,17 +155,17 @@ impl Connection {
 
     /// Makes the kernel write back the dirty pages of the mount at `path`. They stay in its cache.
     pub fn write_back(&self, path: &Path) -> io::Result<()> {
-        self.call(&Call::WriteBack(path.into()))
+        self.call(&HelperCall::WriteBack(path.into()))
     }
 
     /// Causes a request about a file of the mount, and waits for its answer.
     pub fn stat(&self, path: &Path) -> io::Result<()> {
-        self.call(&Call::Stat(path.into()))
+        self.call(&HelperCall::Stat(path.into()))
     }
 
     /// Makes a system call that may wait for the mount. The helper makes it, so that a killed daemon never waits for
     /// its own answer. If there is no working helper, this process takes that risk rather than fail the call.
-    pub(super) fn call(&self, call: &Call) -> io::Result<()> {
+    pub(super) fn call(&self, call: &HelperCall) -> io::Result<()> {
         let result = match self.helper.get().and_then(|helper| helper.call(call, &self.devices)) {
             Some(helpers_result) => helpers_result,
             None => call.make(&self.devices),
@@ -203,7 +200,7 @@ pub struct BackingId {
 impl Drop for BackingId {
     fn drop(&mut self) {
         // The next daemon takes the registration over.
-        if self.connection.is_left() {
+        if self.connection.is_handed_over() {
             return;
         }
         if let Ok(device) = self.connection.first_device()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::body::{Body, header};
 use super::connection::Connection;
-use super::helper::Call;
+use super::helper::HelperCall;
 use super::types::INodeNo;
 
 /// `enum fuse_notify_code`. The code is in the field where an answer has its error.
@@ -44,8 +44,8 @@ impl Notifier {
         };
         let mut outcome = Ok(());
         for batch in ranges.chunks(BATCH_MAX) {
-            outcome =
-                outcome.and(self.0.call(&Call::Notify(batch.iter().filter_map(encode).collect())));
+            outcome = outcome
+                .and(self.0.call(&HelperCall::Notify(batch.iter().filter_map(encode).collect())));
         }
         outcome
     }
@@ -54,7 +54,7 @@ impl Notifier {
     /// the page's lock (`fuse_notify_store`).
     pub fn store(&self, inode: INodeNo, offset: u64, byte: u8) -> io::Result<()> {
         let body = Body::new().inode(inode).u64(offset).u32(1).u32(0);
-        self.0.call(&Call::Notify(vec![message(STORE, &body, &[byte])]))
+        self.0.call(&HelperCall::Notify(vec![message(STORE, &body, &[byte])]))
     }
 
     /// Raises the size that the kernel knows by a store of no bytes, which locks no page. Linux 7.3 ignores it.
@@ -67,7 +67,7 @@ impl Notifier {
         let len = u32::try_from(name.len()).map_err(io::Error::other)?;
         let name = [name.as_bytes(), &[0]].concat();
         let body = Body::new().inode(directory).inode(inode).u32(len).u32(0);
-        self.0.call(&Call::Notify(vec![message(DELETE, &body, &name)]))
+        self.0.call(&HelperCall::Notify(vec![message(DELETE, &body, &name)]))
     }
 
     /// Makes the kernel resend all requests that were read but not answered (Linux 6.9).

@@ -83,9 +83,8 @@ impl Reply {
     }
 
     /// Whether the next daemon gets the request if this is dropped.
-    // RENAME is_left -> is_handed_over
-    pub fn is_left(&self) -> bool {
-        self.connection.is_left()
+    pub fn is_handed_over(&self) -> bool {
+        self.connection.is_handed_over()
     }
 
     /// Reports success with an empty answer.
@@ -230,7 +229,7 @@ impl Reply {
 
 impl Drop for Reply {
     fn drop(&mut self) {
-        if !self.is_answered && !self.connection.is_left() {
+        if !self.is_answered && !self.connection.is_handed_over() {
             self.send(-libc::EIO, &[]);
         }
     }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{Builder, JoinHandle};
 
 use super::connection::Connection;
-use super::helper::Call;
+use super::helper::HelperCall;
 use super::reply::{Origin, Reply};
 use super::request::{self, Operation, Request};
 use super::ring::{Queue, Rings, Uring, pin_to_core};
@@ -110,7 +110,7 @@ impl<F: Filesystem> Worker<F> {
             device.set_nonblocking()?;
         }
         let mut buffer = vec![0; self.connection.max_write as usize + BEFORE_DATA];
-        while !self.connection.is_left() && !rings.is_some_and(Rings::is_stopped) {
+        while !self.connection.is_handed_over() && !rings.is_some_and(Rings::is_stopped) {
             if let Some(rings) = rings {
                 device.wait(rings.stop_signal());
             }
@@ -159,7 +159,7 @@ impl<F: Filesystem> Worker<F> {
             return;
         }
         let connection = Arc::clone(&self.connection);
-        let call = Call::Prod { path: path.into(), core };
+        let call = HelperCall::Prod { path: path.into(), core };
         let flag = Arc::clone(is_prodding);
         let started = Builder::new().name("fuse-prod".into()).spawn(move || {
             let outcome = connection.call(&call);

@@ -40,7 +40,7 @@ impl DirectClients {
         named.extend(payload.mode.observation().iter().flat_map(|it| it.port_numbers()));
         let mut forwarded_ports = if settings.listen.is_empty() { BTreeSet::new() } else { to };
         let services = payload
-            .plan
+            .compose_layout
             .as_deref()
             .into_iter()
             .flat_map(|(model, _)| model.config.services.values());

@@ -122,8 +122,7 @@ impl GuardProcess {
     }
 
     /// Waits for `time` between two guards. Returns true at once if a signal such as SIGTERM asks the process to exit.
-    // RENAME is_stopped_within -> sleep_unless_stopped
-    pub async fn is_stopped_within(&mut self, time: Duration) -> bool {
+    pub async fn sleep_unless_stopped(&mut self, time: Duration) -> bool {
         let stop = async { while !matches!(self.signals.receive().await, SignalAction::Stop) {} };
         timeout(time, stop).await.is_ok()
     }

@@ -146,8 +146,7 @@ impl Heartbeat {
     }
 
     /// Waits for a renewal for which `is_wanted` returns true. That may be the present one.
-    // RENAME until -> until_renewal
-    pub async fn until(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Renewal {
+    pub async fn until_renewal(&self, is_wanted: impl Fn(&Renewal) -> bool) -> Renewal {
         let mut renewals = self.renewal.subscribe();
         loop {
             if let Some(renewal) =
@@ -197,7 +196,7 @@ impl Heartbeat {
     /// which other machines have an instance, and triggers a report. `own_node` is the name of this machine's node.
     pub async fn follow_status(&self, own_node: &str, forwarder: &Forwarder) -> Infallible {
         // Wait for the leader's first answer.
-        self.until(|_| true).await;
+        self.until_renewal(|_| true).await;
         let mut seen_index = 0;
         loop {
             // This is a long poll. It returns after a later entry of the log, or unchanged after some seconds.

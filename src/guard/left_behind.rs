@@ -23,7 +23,7 @@ use super::payload::Payload;
 use super::settings::Settings;
 use super::survey::Survey;
 use super::systemd::Units;
-use litefs_py_base::applications::GAPS_MAX;
+use litefs_py_base::applications::REPORTED_TEXTS_MAX;
 
 /// The pause after a search of the directories is at least this many times as long as that search has taken. So even a
 /// search of many files takes only a small share of the time.
@@ -56,7 +56,7 @@ fn search_containers(
     for container in containers.running() {
         // `ready_since` lets the layer ignore the files that each start writes anyway.
         for path in
-            Layer::for_container(container).left_behind(&payload.accepted, ready_since).ok()?
+            Layer::for_container(container).left_behind(&payload.local_paths, ready_since).ok()?
         {
             let (name, directory) = (container.name(), path.display());
             let sentence = format!(
@@ -120,15 +120,20 @@ impl LeftBehind {
             !self.databases.keys().any(|database| database.starts_with(directory))
         };
         let findings = self.databases.iter().chain(self.directories.iter().filter(has_no_database));
-        findings.map(|(path, sentence)| (path.clone(), sentence.clone())).take(GAPS_MAX).collect()
+        findings
+            .map(|(path, sentence)| (path.clone(), sentence.clone()))
+            .take(REPORTED_TEXTS_MAX)
+            .collect()
     }
 
     /// Adds the databases outside the mount that the application has open for writing now.
     async fn add_open_databases(&mut self, settings: Arc<Settings>, payload: Arc<Payload>) {
         let find_databases =
-            move || databases_outside(&payload.processes(), &settings.mount, &payload.accepted);
+            move || databases_outside(&payload.processes(), &settings.mount, &payload.local_paths);
         let databases = spawn_blocking(find_databases).await.unwrap_or_default();
-        for path in databases.into_iter().take(GAPS_MAX.saturating_sub(self.databases.len())) {
+        for path in
+            databases.into_iter().take(REPORTED_TEXTS_MAX.saturating_sub(self.databases.len()))
+        {
             let sentence = format!(
                 "it writes the database {} outside its directory; move that there, or accept it with --local",
                 path.display()

@@ -107,7 +107,7 @@ pub use observation::{Observed, list};
 pub use options::{Arity, OptionTexts, Options, OptionsError};
 pub use paths::is_mounted;
 pub use payload::{Payload, PayloadKind};
-pub use places::{Choices, Place, belongs_to_the_machine, normalize};
+pub use places::{Choices, Place, is_machine_specific, normalize};
 pub use release_command::ReleaseCommand;
 pub use run::{GuardExit, check_address, run};
 pub use running::RunningInstance;

@@ -3,9 +3,9 @@
 //! A *definition* is the description of an application that the cluster stores for all machines. It may have an
 //! *observation*, which is what `litefs-py app add` has seen of the running application.
 
-use super::isolation::Origin;
+use super::isolation::CloneSpec;
 use super::observation::Observed;
-use super::systemd::DropIn;
+use super::systemd::DropInPersistence;
 
 /// The origin of a guard's settings.
 #[derive(Debug, Clone, Default)]
@@ -18,7 +18,7 @@ pub enum Mode {
     /// `app add` or `app update` has looked at the application, and every instance is held to what it has seen.
     Adopted(Box<Observed>),
     /// `app clone` has made the definition, with the observation of the original.
-    Cloned(Box<Observed>, Box<Origin>),
+    Cloned(Box<Observed>, Box<CloneSpec>),
 }
 
 /// The guard's behaviour in one [`Mode`].
@@ -42,7 +42,7 @@ pub struct Policy {
     /// `app add` has told the user if nothing is replicated, so that is no mistake.
     pub may_lack_data: bool,
     /// Whether the systemd drop-in that guards a unit survives a reboot.
-    pub drop_in: DropIn,
+    pub drop_in: DropInPersistence,
 }
 
 impl Mode {
@@ -54,7 +54,7 @@ impl Mode {
             records_images: false,
             replaces_original: false,
             may_lack_data: false,
-            drop_in: DropIn::Lasting,
+            drop_in: DropInPersistence::Lasting,
         };
         match self {
             Self::ByHand => Policy {
@@ -62,7 +62,7 @@ impl Mode {
                 has_copied_data: false,
                 fetches_images: false,
                 records_images: true,
-                drop_in: DropIn::UntilReboot,
+                drop_in: DropInPersistence::UntilReboot,
                 ..defined
             },
             Self::Defined => defined,
@@ -94,7 +94,7 @@ impl Mode {
     }
 
     /// The original application, if this is a clone.
-    pub fn origin(&self) -> Option<&Origin> {
+    pub fn origin(&self) -> Option<&CloneSpec> {
         if let Self::Cloned(_, origin) = self { Some(origin) } else { None }
     }
 }

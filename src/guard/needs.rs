@@ -185,8 +185,7 @@ pub fn merge(needs: &mut Vec<Need>, observed: &[Need]) {
 }
 
 /// Fails with the first need that this machine does not meet. It creates the missing networks that it can.
-// RENAME check -> ensure_met
-pub async fn check(needs: Vec<Need>, docker: Option<&Docker>) -> Result<(), GuardError> {
+pub async fn ensure_met(needs: Vec<Need>, docker: Option<&Docker>) -> Result<(), GuardError> {
     let check_machine =
         move || Ok(needs.into_iter().map(|need| (need.is_met_by_machine(), need)).collect());
     let results: Vec<_> = blocking::check("check this machine", check_machine).await?;

@@ -8,7 +8,7 @@ use litefs_py_base::applications::{
     ApplicationError, ApplicationStatus, GuardAnswer, GuardReport, SettleRequest, Settled,
 };
 use litefs_py_base::engine::BoxedFuture;
-use litefs_py_mesh::output_gate::Counters;
+use litefs_py_mesh::output_gate::CountersReader;
 use litefs_py_mesh::relay::Side;
 
 /// The node's API for one application. Each method returns within a few seconds.
@@ -20,7 +20,7 @@ pub trait Node: Send + Sync {
     ) -> BoxedFuture<'a, Result<GuardAnswer, ApplicationError>>;
 
     /// Opens the counters of this epoch's output gate, which holds answers to clients until their writes are replicated.
-    fn counters(&self, epoch: u64) -> io::Result<Counters>;
+    fn counters(&self, epoch: u64) -> io::Result<CountersReader>;
 
     /// Waits until a quorum has the changes before an answer. It is refused if they are lost.
     fn settle(&self, request: SettleRequest) -> BoxedFuture<'_, Result<Settled, ApplicationError>>;

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::node::Node;
 use litefs_py_base::applications::{ApplicationError, SettleRequest, Settled};
 use litefs_py_base::engine::BoxedFuture;
-use litefs_py_mesh::output_gate::{Counters, OutputGate};
+use litefs_py_mesh::output_gate::{CountersReader, OutputGate};
 
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -26,7 +26,7 @@ pub struct GuardGate {
     /// The epoch of the instance whose answers it holds.
     pub epoch: u64,
     /// The node's two counts, which can be read without a request.
-    counters: Counters,
+    counters: CountersReader,
     /// The count of settled changes in the node's last answer.
     confirmed: watch::Sender<u64>,
     /// It is held by the one connection that is asking the node.
@@ -36,7 +36,7 @@ pub struct GuardGate {
 }
 
 impl GuardGate {
-    pub fn new(node: Arc<dyn Node>, epoch: u64, counters: Counters) -> Arc<Self> {
+    pub fn new(node: Arc<dyn Node>, epoch: u64, counters: CountersReader) -> Arc<Self> {
         Arc::new(Self {
             node,
             epoch,

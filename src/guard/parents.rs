@@ -39,7 +39,7 @@ impl Parents {
     pub fn observe<'a>(directories: impl Iterator<Item = &'a Path>, known: &Self) -> Self {
         let (users, groups) = (Accounts::users(), Accounts::groups());
         let name = |accounts: &Accounts, number: u32| {
-            accounts.numbered(number).map_or_else(|| number.to_string(), |it| it.name.clone())
+            accounts.translatable(number).map_or_else(|| number.to_string(), |it| it.name.clone())
         };
         let read = |path: &Path| {
             let found = path.metadata().ok()?;

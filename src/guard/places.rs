@@ -46,12 +46,10 @@ pub struct Place {
     /// Where it is on the mount, relative to the application's directory. It is empty if the place is that whole
     /// directory.
     #[serde(rename = "directory")]
-    // RENAME directory -> path_on_mount
-    pub directory: PathBuf,
+    pub path_on_mount: PathBuf,
     /// Where this machine has it without litefs-py. It is `None` for a Docker volume that does not exist here.
     #[serde(rename = "original")]
-    // RENAME original -> usual_path
-    pub original: Option<PathBuf>,
+    pub usual_path: Option<PathBuf>,
     /// It is a single file, and not a directory.
     #[serde(default)]
     pub is_file: bool,
@@ -62,39 +60,41 @@ pub struct Place {
 
 impl Place {
     /// A directory place whose usual path on this machine is not known.
-    pub fn new(label: String, directory: PathBuf) -> Self {
-        Self { label, directory, original: None, is_file: false, volume: None }
+    pub fn new(label: String, path_on_mount: PathBuf) -> Self {
+        Self { label, path_on_mount, usual_path: None, is_file: false, volume: None }
     }
 
     /// Whether users know the place by a path or by a volume's name. That holds for all but anonymous volumes.
-    // RENAME has_usual_path -> has_path_or_volume_name
-    pub fn has_usual_path(&self) -> bool {
-        !self.directory.starts_with(ANONYMOUS_VOLUMES_DIRECTORY)
+    pub fn has_path_or_volume_name(&self) -> bool {
+        !self.path_on_mount.starts_with(ANONYMOUS_VOLUMES_DIRECTORY)
     }
 
     /// The place of an absolute path of the machine.
     pub fn from_host_path(path: &Path) -> Self {
         let directory = Path::new(HOST_DIRECTORY).join(path.strip_prefix("/").unwrap_or(path));
-        Self { original: Some(path.to_owned()), ..Self::new(path.display().to_string(), directory) }
+        Self {
+            usual_path: Some(path.to_owned()),
+            ..Self::new(path.display().to_string(), directory)
+        }
     }
 
     /// Fails if this machine has files at the usual path, but the place is missing in the application's directory. The
     /// application would then start without its files.
     pub fn check_copied(&self, app_directory: &Path) -> Result<(), GuardError> {
         let has_local_files =
-            self.original.as_deref().is_some_and(|path| path.is_file() || has_files(path, &[]));
+            self.usual_path.as_deref().is_some_and(|path| path.is_file() || has_files(path, &[]));
         // The application's directory itself may exist without a copy, so only files in it show that one was made.
-        let is_whole_directory = self.directory == Path::new("");
+        let is_whole_directory = self.path_on_mount == Path::new("");
         let is_copied = if is_whole_directory {
             has_files(app_directory, &[])
         } else {
-            app_directory.join(&self.directory).exists()
+            app_directory.join(&self.path_on_mount).exists()
         };
         if has_local_files && !is_copied {
             return Err(GuardError::Input(format!(
                 "{} has files that are not on the mount; litefs-py app add copies them, or copy them to {} yourself",
                 self.label,
-                app_directory.join(&self.directory).display()
+                app_directory.join(&self.path_on_mount).display()
             )));
         }
         Ok(())
@@ -103,7 +103,7 @@ impl Place {
     /// Creates the place in the application's directory if it is missing, with the owner and the mode that this
     /// machine has at the usual path. Fails if any component of the place's path on the mount is a symbolic link.
     pub fn create(&self, app_directory: &Path) -> io::Result<()> {
-        let path = app_directory.join(&self.directory);
+        let path = app_directory.join(&self.path_on_mount);
         // Nothing is created through a link, which may lead out of the mount.
         let is_behind_link = path.ancestors().any(Path::is_symlink);
         if !is_behind_link && !path.exists() {
@@ -115,7 +115,7 @@ impl Place {
             } else {
                 fs::create_dir_all(&path)?;
             }
-            if let Some(original) = self.original.as_ref().and_then(|path| path.metadata().ok()) {
+            if let Some(original) = self.usual_path.as_ref().and_then(|path| path.metadata().ok()) {
                 chown(&path, Some(original.uid()), Some(original.gid()))?;
                 fs::set_permissions(&path, original.permissions())?;
             }
@@ -131,8 +131,8 @@ impl Place {
 
 /// Keeps the places that are not inside another one.
 pub fn outermost(mut places: Vec<Place>) -> Vec<Place> {
-    places.sort_by(|a, b| a.directory.cmp(&b.directory));
-    places.dedup_by(|inner, outer| inner.directory.starts_with(&outer.directory));
+    places.sort_by(|a, b| a.path_on_mount.cmp(&b.path_on_mount));
+    places.dedup_by(|inner, outer| inner.path_on_mount.starts_with(&outer.path_on_mount));
     places
 }
 
@@ -156,8 +156,7 @@ pub fn is_system_directory(path: &Path) -> bool {
 }
 
 /// Whether the path is specific to one machine, as devices, temporary files, logs and caches are.
-// RENAME belongs_to_the_machine -> is_machine_specific
-pub fn belongs_to_the_machine(path: &Path) -> bool {
+pub fn is_machine_specific(path: &Path) -> bool {
     DIRECTORIES_OF_THE_MACHINE.iter().chain(&FILES_OF_THE_MACHINE).any(|top| path.starts_with(top))
 }
 
@@ -194,8 +193,7 @@ pub struct Choices {
     /// What stays on each machine, so that a failover does not take it along.
     pub local: Vec<PathBuf>,
     /// The value of `--data-at`: the path at which the application's whole directory is shown.
-    // RENAME whole -> data_at
-    pub whole: Option<PathBuf>,
+    pub data_at: Option<PathBuf>,
     /// The paths that are known to be single files, even on a machine that lacks them.
     pub files: BTreeSet<PathBuf>,
     /// The values of `--replicate` that are paths inside containers. Each becomes an anonymous volume. The Compose file

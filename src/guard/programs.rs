@@ -94,8 +94,7 @@ fn hash_of(path: &Path) -> io::Result<String> {
 }
 
 /// Hashes the files that this machine has at these paths.
-// RENAME read -> hash_all
-pub fn read<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Programs {
+pub fn hash_all<'a>(paths: impl IntoIterator<Item = &'a PathBuf>) -> Programs {
     paths.into_iter().map(|path| (path.clone(), hash_of(path).unwrap_or_default())).collect()
 }
 
@@ -155,7 +154,7 @@ fn defined(settings: &Settings) -> Option<&Programs> {
 /// Fails if this machine has another program than the one that has run last.
 pub fn check(settings: &Settings) -> Result<(), GuardError> {
     let Some(defined) = defined(settings) else { return Ok(()) };
-    let (local, data) = (read(defined.keys()), settings.data());
+    let (local, data) = (hash_all(defined.keys()), settings.data());
     let Some(path) =
         ProgramRecord::read(&data).first_disallowed_program(&settings.node, &local, defined)
     else {
@@ -177,7 +176,7 @@ pub fn record(settings: &Settings) -> Result<(), GuardError> {
         return Ok(());
     }
     let (last, path) = (ProgramRecord::read(&data), data.join(RECORD_FILE));
-    let new = last.clone().after(&settings.node, read(defined.keys()));
+    let new = last.clone().after(&settings.node, hash_all(defined.keys()));
     let write = || durable::write(&path, &serde_json::to_vec_pretty(&new)?);
     // If the application runs on every machine, a record that differs only in its node is not rewritten, because all
     // machines would keep overwriting each other's name.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::address::AddressSpec;
 use super::compose::{Invocation, images};
 use super::error::GuardError;
-use super::health::Health;
+use super::health::HealthSettings;
 use super::mode::Mode;
 use super::places::Choices;
 use super::release_command::ReleaseCommand;
@@ -89,8 +89,7 @@ pub struct Settings {
     pub version: Option<String>,
     pub workload: Workload,
     /// The paths that the user has chosen to replicate, or to leave local.
-    // RENAME choices -> path_choices
-    pub choices: Choices,
+    pub path_choices: Choices,
     /// The value of `--user`.
     pub user: Option<String>,
     /// Whether the application was started by hand, added or cloned.
@@ -109,7 +108,7 @@ pub struct Settings {
     pub address: Option<AddressSpec>,
     pub interface: Option<String>,
     /// How the application's health is checked.
-    pub health: Health,
+    pub health: HealthSettings,
     /// How long the application may take to become healthy.
     pub start_timeout: Duration,
     /// How long it may take to stop before it is killed.
@@ -138,8 +137,7 @@ impl Settings {
 
     /// The other applications that have to run on the same machine: those of `--with`, and those that share a Docker
     /// network.
-    // RENAME ties -> colocated_applications
-    pub fn ties(&self) -> BTreeSet<String> {
+    pub fn colocated_applications(&self) -> BTreeSet<String> {
         // The shared networks are known from what `app add` saw of the running application.
         let on_shared_networks =
             self.mode.observation().into_iter().flat_map(|observed| &observed.ties);

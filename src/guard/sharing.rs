@@ -40,16 +40,18 @@ fn server_in(directory: &Path, depth: usize) -> Option<&'static str> {
 /// services of `--once` use may have those.
 pub fn check_servers(settings: &Settings, payload: &Payload) -> Result<(), GuardError> {
     let is_shared = |place: &&Place| {
-        let Some((_, layout)) = payload.plan.as_deref() else { return true };
-        let mut users =
-            layout.moved.iter().filter(|it| it.place.directory.starts_with(&place.directory));
+        let Some((_, layout)) = payload.compose_layout.as_deref() else { return true };
+        let mut users = layout
+            .moved
+            .iter()
+            .filter(|it| it.place.path_on_mount.starts_with(&place.path_on_mount));
         users.any(|it| !settings.once.contains(&it.service))
     };
     let data = settings.data();
     let mut directories = Vec::from_iter(payload.is_plain().then(|| data.clone()));
     for place in payload.places.iter().filter(is_shared) {
-        directories.push(data.join(&place.directory));
-        directories.extend(place.original.clone());
+        directories.push(data.join(&place.path_on_mount));
+        directories.extend(place.usual_path.clone());
     }
     for directory in directories {
         if let Some(server) = server_in(&directory, SERVER_DEPTH_MAX) {
@@ -69,12 +71,12 @@ pub(super) fn check_owners(settings: &Settings, payload: &Payload) -> io::Result
         return owners::check_nothing_to_adopt(&data, observed);
     }
     for place in &payload.places {
-        let user = match (payload.units(), &place.original) {
+        let user = match (payload.units(), &place.usual_path) {
             (Some(units), Some(path)) => units.owner_of(path)?,
             _ => payload.other_user().cloned(),
         };
         user.iter()
-            .try_for_each(|user| owners::check_can_give(&data.join(&place.directory), user))?;
+            .try_for_each(|user| owners::check_can_give(&data.join(&place.path_on_mount), user))?;
     }
     match payload.other_user() {
         Some(user) if payload.is_plain() => owners::check_can_give(&data, user),

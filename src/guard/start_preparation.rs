@@ -32,7 +32,7 @@ pub fn environment(settings: &Settings, epoch: u64) -> [(&'static str, OsString)
 /// Kills the units or containers that the last guard of an application has left, and unmounts their data.
 /// This call blocks.
 pub fn clean_up(application: &str) -> io::Result<()> {
-    if let Some(payload) = Payload::installed(application)? {
+    if let Some(payload) = Payload::load_installed(application)? {
         payload.kill();
     }
     Ok(())

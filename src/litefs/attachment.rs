@@ -87,10 +87,10 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
                 to_overwrite = litefs.allow_attachment(&holder, last_tenure).await;
             }
             if litefs.takes_part_in_tenure(&holder, &to_overwrite)
-                && last_tenure != Some(holder.tenure)
+                && last_tenure != Some(holder.period_number)
             {
-                last_tenure = Some(holder.tenure);
-                litefs.remember_tenure(holder.tenure).await;
+                last_tenure = Some(holder.period_number);
+                litefs.remember_tenure(holder.period_number).await;
             }
         } else {
             // The lease is vacant. LiteFS cannot acquire it while it waits on its connection to the old primary.
@@ -108,7 +108,7 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
 
 impl Litefs {
     fn may_attach_to(&self, holder: &Holder) -> bool {
-        *self.attachment.allowed.lock() == Some(holder.tenure)
+        *self.attachment.allowed.lock() == Some(holder.period_number)
     }
 
     /// Whether this node is the primary of the holder's tenure, or follows it. A replica follows only when LiteFS has
@@ -161,7 +161,7 @@ impl Litefs {
             if *is_recovered {
                 match self.compare_and_set_aside(holder, last_tenure).await {
                     Ok(to_overwrite) => {
-                        *self.attachment.allowed.lock() = Some(holder.tenure);
+                        *self.attachment.allowed.lock() = Some(holder.period_number);
                         return to_overwrite;
                     }
                     Err(error) if logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) => {
@@ -179,7 +179,7 @@ impl Litefs {
             drop(is_recovered);
             sleep(RETRY_DELAY).await;
             let state = self.raft.state();
-            if state.lease().holder().is_none_or(|now| now.tenure != holder.tenure) {
+            if state.lease().holder().is_none_or(|now| now.period_number != holder.period_number) {
                 return Positions::new();
             }
         }
@@ -202,7 +202,7 @@ impl Litefs {
             CompareCall::call(&self.mesh, holder.node, &ours.positions, COMPARE_TIMEOUT).await?;
         let primary = self.name_of(holder.node);
         // If LiteFS has followed this primary before, nobody else has written since, so the history cannot have diverged.
-        let followed_before = last_tenure == Some(holder.tenure);
+        let followed_before = last_tenure == Some(holder.period_number);
         let will_be_overwritten = |name: &String| {
             matches!(compared.get(name), Some(Comparison::Diverged | Comparison::Unknown))
         };

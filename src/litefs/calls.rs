@@ -21,7 +21,7 @@ use super::positions::{Comparison, LitefsStatus, Positions, compare};
 use super::timing;
 use litefs_py_base::engine::Copy;
 use litefs_py_base::{NodeId, Position};
-use litefs_py_logic::cluster::{LeaseChange, Refused};
+use litefs_py_logic::cluster::{ChangeRefusal, LeaseChange};
 use litefs_py_mesh::{Call, HandlerError, Json, RpcHandler, calls};
 
 /// The method number that all calls of this crate share.
@@ -30,7 +30,7 @@ pub const LITEFS_METHOD: u8 = ChangeCall::NUMBER;
 // Each line reads: name = method number: request type as "JSON tag" => answer type.
 calls! {
     /// To the leader: change the lease.
-    pub ChangeCall = 90: Json<LeaseChange> as "Change" => Json<Result<(), Refused>>;
+    pub ChangeCall = 90: Json<LeaseChange> as "Change" => Json<Result<(), ChangeRefusal>>;
     /// To the leader: does this session still hold the lease?
     pub RenewCall = 90: Json<Renewal> as "Renew" => Json<bool>;
     /// To any node: report the status of your LiteFS.

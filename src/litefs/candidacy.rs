@@ -35,8 +35,7 @@ impl Litefs {
     }
 
     /// Whether this node may take the lease now: it is a candidate, and a Raft voter.
-    // RENAME is_eligible -> is_voting_candidate
-    pub(crate) fn is_eligible(&self) -> bool {
+    pub(crate) fn is_voting_candidate(&self) -> bool {
         self.settings.candidate && self.is_voter()
     }
 

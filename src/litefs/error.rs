@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::client::ClientError;
 use litefs_py_base::NameError;
-use litefs_py_logic::cluster::Refused;
+use litefs_py_logic::cluster::ChangeRefusal;
 use litefs_py_mesh::CallError;
 use litefs_py_raft::{ProposeError, RaftError};
 
@@ -21,7 +21,7 @@ pub enum LeaseError {
     #[error("the change of the lease timed out after {0:?}")]
     Timeout(Duration),
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] ChangeRefusal),
     #[error(transparent)]
     Call(#[from] CallError),
     #[error(transparent)]
@@ -58,7 +58,7 @@ pub enum HandoverError {
     #[error("no quorum of the voters is reachable")]
     NoQuorum,
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] ChangeRefusal),
     #[error(transparent)]
     Lease(#[from] LeaseError),
     #[error(transparent)]

@@ -81,7 +81,7 @@ impl Litefs {
         let limit = IMPORT_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
         let chunks = read_ahead(file, is_wal);
         let sent = primary.import(name.as_str(), chunks, limit).await;
-        sent.map_err(|error| refused(&name, &error))?;
+        sent.map_err(|error| import_failed(&name, &error))?;
         // Learn the position that the import has given the database, and wait until the replicas have reached it.
         let after = self
             .positions_of(holder.node, STATUS_TIMEOUT)
@@ -92,7 +92,7 @@ impl Litefs {
         let position = *after.get(name.as_str()).ok_or_else(lost)?;
         self.wait_for_copies(&name, position, limit).await;
         // The tenure is a serial number that rises with each new primary, so it also shows a change there and back.
-        if self.holder().is_none_or(|now| now.tenure != holder.tenure) {
+        if self.holder().is_none_or(|now| now.period_number != holder.period_number) {
             return Err(lost());
         }
         tracing::info!(database = %name, %position, "imported");
@@ -181,8 +181,7 @@ fn unavailable(name: &DatabaseName, why: &str) -> TransferError {
 }
 
 /// The error for a failed import request. Unless LiteFS has clearly refused it, the import may still succeed.
-// RENAME refused -> import_failed
-fn refused(name: &DatabaseName, error: &ClientError) -> TransferError {
+fn import_failed(name: &DatabaseName, error: &ClientError) -> TransferError {
     let advice = match error {
         ClientError::Refused { .. } => "try again",
         _ => "it may still arrive: check, and try again",

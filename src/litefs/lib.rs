@@ -74,6 +74,6 @@ pub use data::{LitefsDatabase, LitefsShape, litefs_shape, make_for_litefs};
 pub use node::{Litefs, LitefsError, Parts};
 pub use positions::{Positions, holds_all_of};
 pub use process::application::Application;
-pub use process::watchdog::run_guard;
+pub use process::watchdog::run_watchdog;
 pub use settings::Settings;
 pub use yml::{ImportOptions, import_config};

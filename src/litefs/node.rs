@@ -82,8 +82,7 @@ pub struct Litefs {
 
     // The state that the background tasks share.
     pub(super) process: ProcessState,
-    // RENAME lease -> local_lease
-    pub(super) lease: LeaseState,
+    pub(super) local_lease: LeaseState,
     pub(super) attachment: AttachmentState,
     /// The `-shm` files that the daemon keeps open (see [`Self::open_or_close_shm_files`]).
     wal_indexes: WalIndexes,
@@ -170,7 +169,7 @@ impl Litefs {
             unmount,
             prepare_mount_point,
             process,
-            lease: LeaseState::default(),
+            local_lease: LeaseState::default(),
             attachment: AttachmentState::default(),
             wal_indexes: WalIndexes::default(),
             switchover: tokio::sync::Mutex::default(),
@@ -400,8 +399,7 @@ impl Litefs {
 
     /// Returns the mesh's handler for connections from other nodes' LiteFS to this one.
     #[must_use]
-    // RENAME streams -> tunnel_handler
-    pub fn streams(&self) -> Arc<dyn StreamHandler> {
+    pub fn tunnel_handler(&self) -> Arc<dyn StreamHandler> {
         incoming_tunnels(self.settings.socket(sockets::LITEFS))
     }
 

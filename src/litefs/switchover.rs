@@ -86,7 +86,7 @@ impl Litefs {
         }
         // Step 1. From now on only the target can acquire the lease, once it is handed over.
         let (target, target_status) = self.choose_target(to, &ours.positions).await?;
-        let choose = LeaseChange::Choose { node: target, asked: asked.clone() };
+        let choose = LeaseChange::Choose { node: target, requested_by: asked.clone() };
         self.propose(choose, REQUEST_TIMEOUT).await??;
         // This node is about to be a replica, on which the daemon has to keep the `-shm` files open, or
         // applications could die of SIGBUS (see `wal_indexes.rs`).
@@ -107,7 +107,7 @@ impl Litefs {
         }
         if handed.is_err() && self.holds_lease() {
             // The log still names the target as the next primary, so it could acquire the lease later. Undo that choice.
-            let back = LeaseChange::Choose { node: self.node_id, asked: None };
+            let back = LeaseChange::Choose { node: self.node_id, requested_by: None };
             if let Err(error) = self.propose(back, REQUEST_TIMEOUT).await {
                 let why = error.to_string();
                 tracing::warn!(why, "cannot take back the choice of the next primary");

@@ -68,12 +68,9 @@ pub enum FrameRequest {
 
 /// The answer to a [`FrameRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-// RENAME FrameVerdict -> FrameAnswer
-pub enum FrameVerdict {
-    // RENAME Undecided -> Wait
-    Undecided,
-    // RENAME Committed -> Proceed
-    Committed,
+pub enum FrameAnswer {
+    Wait,
+    Proceed,
     /// A read gets the committed page instead. Any other request fails.
     Withdrawn,
 }
@@ -93,33 +90,32 @@ pub struct GroupProgress {
 
 impl GroupProgress {
     /// Decides whether a request about this frame succeeds, fails or has to wait.
-    // RENAME verdict -> answer
-    pub fn verdict(&self, request: FrameRequest, frame: u32) -> FrameVerdict {
+    pub fn answer(&self, request: FrameRequest, frame: u32) -> FrameAnswer {
         let has_frame =
             |group: &WithdrawnGroup| (group.base_frame + 1..=group.last_frame).contains(&frame);
         let Some(withdrawn) = self.withdrawn.filter(has_frame) else {
             // The usual case: the frame was not withdrawn, so it is either pending or committed.
             let is_pending = self.pending.as_ref().is_some_and(|frames| frames.contains(&frame));
-            return if is_pending { FrameVerdict::Undecided } else { FrameVerdict::Committed };
+            return if is_pending { FrameAnswer::Wait } else { FrameAnswer::Proceed };
         };
         match (request, withdrawn.proposal) {
             // The program has withdrawn pages in its cache. SQLite drops those only when it finds that the wal-index
             // has changed (`pagerBeginReadTransaction`), so the program waits until the undoing frames are there.
-            (FrameRequest::Rollback, _) if !self.is_undone => FrameVerdict::Undecided,
+            (FrameRequest::Rollback, _) if !self.is_undone => FrameAnswer::Wait,
             // This COMMIT was proposed and may still be accepted, so its result is not known yet.
             (FrameRequest::Commit, WithdrawnProposal::Undecided { last_frame, .. })
                 if frame <= last_frame =>
             {
-                FrameVerdict::Undecided
+                FrameAnswer::Wait
             }
             (FrameRequest::Commit, WithdrawnProposal::Accepted { index, last_frame })
                 if frame <= last_frame =>
             {
                 // The program has to see its own rows when COMMIT returns.
                 let is_visible = index <= self.visible_index;
-                if is_visible { FrameVerdict::Committed } else { FrameVerdict::Undecided }
+                if is_visible { FrameAnswer::Proceed } else { FrameAnswer::Wait }
             }
-            _ => FrameVerdict::Withdrawn,
+            _ => FrameAnswer::Withdrawn,
         }
     }
 }

@@ -104,8 +104,7 @@ pub enum Call {
     /// The program writes anything else at the beginning of the file. SQLCipher does that.
     OtherHeader,
     /// The program writes further on, or changes the size.
-    // RENAME Change -> WriteOrTruncate
-    Change,
+    WriteOrTruncate,
 }
 
 impl Call {
@@ -130,7 +129,7 @@ impl Call {
         match offset {
             0 if is_plain() => Self::SqliteHeader,
             0 => Self::OtherHeader,
-            _ => Self::Change,
+            _ => Self::WriteOrTruncate,
         }
     }
 }
@@ -183,7 +182,7 @@ fn step_of_empty_database(call: Call, file_use: FileUse, database_use: DatabaseU
         return match (database_use, call) {
             (DatabaseUse::Unused | DatabaseUse::Idle, _) => Step::ToFile,
             // The write belongs to the transaction of the connection that holds the lock.
-            (DatabaseUse::Locked, Call::Change) => Step::Stay,
+            (DatabaseUse::Locked, Call::WriteOrTruncate) => Step::Stay,
             // That connection has seen the database empty, so it has to begin again.
             (DatabaseUse::Locked, _) => Step::Refuse,
         };
@@ -200,12 +199,12 @@ fn step_of_empty_database(call: Call, file_use: FileUse, database_use: DatabaseU
                 Step::ToDatabase
             }
         }
-        Call::Change if has_connection => Step::Stay,
+        Call::WriteOrTruncate if has_connection => Step::Stay,
         // The name cannot become a file for another program while a connection holds a lock.
         Call::OtherWriteLock if database_use == DatabaseUse::Locked => Step::Refuse,
         // The call is not SQLite's. A foreign header makes the name a file even while it is locked: the holder of the
         // lock is then the writer itself (SQLCipher), and its locks move to the file.
-        Call::SqliteHeader | Call::Change | Call::OtherWriteLock | Call::OtherHeader => {
+        Call::SqliteHeader | Call::WriteOrTruncate | Call::OtherWriteLock | Call::OtherHeader => {
             Step::ToFile
         }
     }
@@ -233,7 +232,7 @@ mod tests {
     fn a_header_that_is_readable_only_at_its_start_is_not_sqlites() {
         let mut page = [&MAGIC[..], &[16, 0, 1, 1, 0, 64, 32, 32], &[0; 488]].concat();
         assert_eq!(Call::from_write(0, &page), Call::SqliteHeader);
-        assert_eq!(Call::from_write(512, &page), Call::Change);
+        assert_eq!(Call::from_write(512, &page), Call::WriteOrTruncate);
         assert_eq!(Call::from_write(0, &page[..99]), Call::OtherHeader);
         page[32..].fill(0xa7);
         assert_eq!(Call::from_write(0, &page), Call::OtherHeader);

@@ -54,12 +54,10 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 pub enum Waiter {
     /// A system call of the application, such as a sync, or a change that must not overtake the commits. The caller may
     /// hold a lock that the next commit needs, so waiting for more commits is useless.
-    // RENAME Operation -> SystemCall
-    Operation,
+    SystemCall,
     /// The application's response to a client, which is held back until a quorum has the commits before it. The
     /// application goes on meanwhile.
-    // RENAME Answer -> Response
-    Answer,
+    Response,
 }
 
 /// The WAL frames of consecutive commits in one database, merged into one transaction.
@@ -131,16 +129,13 @@ impl Bundle {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Progress {
     /// A quorum has all commits up to this change number.
-    // RENAME committed -> commits_safe_up_to
-    pub committed: u64,
+    pub commits_safe_up_to: u64,
     /// A quorum has all changes up to this change number, both commits and changes of files.
-    // RENAME settled -> changes_safe_up_to
-    pub settled: u64,
+    pub changes_safe_up_to: u64,
     /// Whether the log has refused a bundle, after which no later commit will be committed.
     pub is_refused: bool,
     /// Each record up to this record number is *decided*: it is committed, or it has been given up as lost.
-    // RENAME decided_record -> records_decided_up_to
-    pub decided_record: i64,
+    pub records_decided_up_to: i64,
     /// How many attempts to send records without a commit have failed. A waiter gives up when this rises.
     pub record_failures: u64,
 }
@@ -222,7 +217,7 @@ impl Pending {
     pub fn resume(newest_change: u64, settled: u64) -> Self {
         Self {
             newest_change,
-            progress: Progress { settled, ..Progress::default() },
+            progress: Progress { changes_safe_up_to: settled, ..Progress::default() },
             ..Self::default()
         }
     }
@@ -297,8 +292,8 @@ impl Pending {
         let commit =
             self.bundles().rfind(|bundle| bundle.first_commit <= change_number)?.last_commit;
         let wanted = match waiter {
-            Waiter::Operation => &mut self.wanted_by_system_call,
-            Waiter::Answer => &mut self.wanted_by_response,
+            Waiter::SystemCall => &mut self.wanted_by_system_call,
+            Waiter::Response => &mut self.wanted_by_response,
         };
         *wanted = commit.max(*wanted);
         Some(commit)
@@ -369,8 +364,8 @@ impl Pending {
             self.round.accepted_at = now;
             self.round.clients =
                 sent.commits + self.unsent.as_ref().map_or(0, |unsent| unsent.commits);
-            self.progress.committed = sent.last_commit;
-            self.settle(sent.last_change);
+            self.progress.commits_safe_up_to = sent.last_commit;
+            self.note_changes_safe(sent.last_change);
         }
     }
 
@@ -395,9 +390,8 @@ impl Pending {
     }
 
     /// Notes that a quorum has all changes up to this change number, which advances [`Progress::changes_safe_up_to`].
-    // RENAME settle -> note_changes_safe
-    pub fn settle(&mut self, change_number: u64) {
-        self.progress.settled = self.progress.settled.max(change_number);
+    pub fn note_changes_safe(&mut self, change_number: u64) {
+        self.progress.changes_safe_up_to = self.progress.changes_safe_up_to.max(change_number);
     }
 
     /// Notes that a system call is going to wait for the records up to this record number, which exists already.
@@ -407,7 +401,7 @@ impl Pending {
 
     /// Whether a system call waits for a record that is not decided yet.
     fn is_record_wanted(&self) -> bool {
-        self.wanted_record > self.progress.decided_record
+        self.wanted_record > self.progress.records_decided_up_to
     }
 
     /// Whether records may be sent without a commit now. While a commit is pending they may not, because they could
@@ -422,7 +416,7 @@ impl Pending {
         if self.is_record_wanted() {
             return Some(now);
         }
-        if records.last_number <= self.progress.decided_record {
+        if records.last_number <= self.progress.records_decided_up_to {
             return None;
         }
         let age = records.age?;
@@ -448,19 +442,18 @@ impl Pending {
     /// so no record counts as wanted any more.
     pub fn fail_records(&mut self, now: Duration) {
         self.record_sending = RecordSending::Failed { retry_at: now + RECORD_RETRY_DELAY };
-        self.wanted_record = self.progress.decided_record;
+        self.wanted_record = self.progress.records_decided_up_to;
         self.progress.record_failures += 1;
     }
 
     /// Notes that each record up to this record number is committed or lost.
     pub fn decide_records(&mut self, last_number: i64) {
-        self.progress.decided_record = self.progress.decided_record.max(last_number);
+        self.progress.records_decided_up_to = self.progress.records_decided_up_to.max(last_number);
     }
 
     /// Notes that no uncommitted record is left, for example because a transaction has taken them along. Their numbers
     /// are not known here, so this advances to the highest one that a system call waits for.
-    // RENAME decide_all_records -> decide_wanted_records
-    pub fn decide_all_records(&mut self) {
+    pub fn decide_wanted_records(&mut self) {
         self.decide_records(self.wanted_record);
     }
 }

@@ -97,7 +97,7 @@ impl MembershipManager {
         let part = self.raft.state().registry().intended_role(id);
         let votes =
             if known.voters.contains(&id) { IntendedRole::Voter } else { IntendedRole::Learner };
-        let record = Node { name: name.clone(), address, part: part.unwrap_or(votes) };
+        let record = Node { name: name.clone(), address, role: part.unwrap_or(votes) };
         self.change_registry(Change::Register { node: id, record }).await?;
         self.reconcile_and_wait().await?;
         Ok(Told::Done { name, id })

@@ -47,10 +47,13 @@ impl MembershipManager {
     ///
     /// # Errors
     /// The request was refused. After `Unavailable`, it may still take effect, because only the answer may be lost.
-    // RENAME ask -> administer
-    pub async fn ask(&self, request: MemberRequest, time: Duration) -> Result<Told, MemberRefusal> {
+    pub async fn administer(
+        &self,
+        request: MemberRequest,
+        time: Duration,
+    ) -> Result<Told, MemberRefusal> {
         let deadline = Instant::now() + time;
-        let name = self.roster.now().name_of(self.own_id);
+        let name = self.roster.current().name_of(self.own_id);
         let removes_this_node =
             matches!(&request, MemberRequest::Remove { name: removed } if *removed == name);
         loop {
@@ -173,7 +176,7 @@ impl MembershipManager {
                 TokenState::Unused => (TokenUse::Unused, None),
             };
             let role =
-                if token.part == IntendedRole::Learner { "learner" } else { "voter" }.to_owned();
+                if token.role == IntendedRole::Learner { "learner" } else { "voter" }.to_owned();
             TokenStatus { id: id.clone(), expires_seconds: token.expires, role, state, node }
         });
         tokens.collect()
@@ -194,7 +197,8 @@ impl MembershipManager {
         let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
         let id = token.id.clone();
         let secret_sha256 = secret_sha256(&token.secret());
-        let change = Change::CreateToken { id: id.clone(), secret_sha256, expires, part, now };
+        let change =
+            Change::CreateToken { id: id.clone(), secret_sha256, expires, role: part, now };
         self.change_registry(change).await?;
         Ok(Told::Token { token: token.to_string(), id, expires_seconds: expires })
     }
@@ -217,7 +221,7 @@ impl MembershipManager {
         address::check(&members, None, &address)?;
         let id = self.next_node_id(&members);
         let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
-        let record = Node { name: name.clone(), address, part };
+        let record = Node { name: name.clone(), address, role: part };
         self.change_registry(Change::Register { node: id, record }).await?;
         self.reconcile_and_wait().await?;
         Ok(Told::Done { name, id })
@@ -284,7 +288,7 @@ impl MembershipManager {
         let record = if role == IntendedRole::Removed && votes && !self.is_removal_final(id) {
             Node::leaving(members.name_of(id))
         } else {
-            Node { name: members.name_of(id), address, part: role }
+            Node { name: members.name_of(id), address, role }
         };
         self.change_registry(Change::Register { node: id, record }).await?;
         self.reconcile_and_wait().await?;

@@ -18,7 +18,7 @@ use litefs_py_base::NodeId;
 use litefs_py_base::clock::{unix_ms, unix_seconds};
 use litefs_py_base::member_address::check_member;
 use litefs_py_base::members::MemberRefusal;
-use litefs_py_logic::cluster::{Change, IntendedRole, Refused, State, TokenState};
+use litefs_py_logic::cluster::{Change, ChangeRefusal, IntendedRole, State, TokenState};
 use litefs_py_mesh::{
     Admission, CLOCK_SKEW_WARNING_MS, Call, JoinAnswer, JoinRequest, secret_sha256,
 };
@@ -69,7 +69,7 @@ impl MembershipManager {
         let refused = |why: &dyn std::fmt::Display| MemberRefusal::Refused(why.to_string());
         let state = self.raft.state();
         let token = state.registry().tokens().get(&request.token_id);
-        let token = token.ok_or_else(|| refused(&Refused::TokenUnknown))?;
+        let token = token.ok_or_else(|| refused(&ChangeRefusal::TokenUnknown))?;
         if token.secret_sha256 != secret_sha256(&request.secret) {
             return Err(MemberRefusal::Refused("the token's secret is wrong".into()));
         }
@@ -89,7 +89,7 @@ impl MembershipManager {
             ca.sign(&request.name, &request.request_pem, validity).map_err(|e| refused(&e))?;
 
         // Add the node to the registry, unless an earlier attempt has done so.
-        let roster = self.roster.now();
+        let roster = self.roster.current();
         let node = match token.state {
             // The same key has used this token under the same name, so the first answer was lost. The node keeps its
             // id.
@@ -106,7 +106,7 @@ impl MembershipManager {
                         .get(&other)
                         .is_some_and(|namesake| !namesake.stays());
                     let advice = if is_leaving { STILL_LEAVING } else { "" };
-                    return Err(refused(&format!("{}{advice}", Refused::NameTaken)));
+                    return Err(refused(&format!("{}{advice}", ChangeRefusal::NameTaken)));
                 }
                 // `None` says that the address is for a new member, and not for one that moves.
                 address::check(&roster, None, &request.address)?;
@@ -154,7 +154,7 @@ impl MembershipManager {
         if !self.leads() {
             return Err(MemberRefusal::NoLeader("this node does not lead; ask the leader".into()));
         }
-        let roster = self.roster.now();
+        let roster = self.roster.current();
         let member = roster.members.get(&from).ok_or_else(|| refused("you are not a member"))?;
         let state = self.raft.state();
         let authority = state.registry().authority();
@@ -169,7 +169,7 @@ impl MembershipManager {
 /// Whether the node was let in under this name, and has not been removed since.
 fn is_still_member(state: &State, node: NodeId, name: &str) -> bool {
     let record = state.registry().nodes().get(&node);
-    record.is_some_and(|record| record.name == name && record.part != IntendedRole::Removed)
+    record.is_some_and(|record| record.name == name && record.role != IntendedRole::Removed)
 }
 
 /// Logs a warning if another node's clock is far from this one's.
@@ -203,21 +203,21 @@ mod tests {
             id: token.clone(),
             secret_sha256: [1; 32],
             expires: 9,
-            part: IntendedRole::Voter,
+            role: IntendedRole::Voter,
             now: 1,
         };
-        state.change(id(1), &create).unwrap();
+        state.apply_change(id(1), &create).unwrap();
         let node = NodeId(4);
         let key_sha256 = [2; 32];
         let now = 2;
         let admitted = name.clone();
         let at = address.clone();
         let admit = Change::Admit { token, key_sha256, node, name: admitted, address: at, now };
-        state.change(id(2), &admit).unwrap();
+        state.apply_change(id(2), &admit).unwrap();
         assert!(is_still_member(&state, node, "n4"));
         assert!(!is_still_member(&state, node, "n1"));
-        let record = Node { name, address, part: IntendedRole::Removed };
-        state.change(id(3), &Change::Register { node, record }).unwrap();
+        let record = Node { name, address, role: IntendedRole::Removed };
+        state.apply_change(id(3), &Change::Register { node, record }).unwrap();
         assert!(!is_still_member(&state, node, "n4"), "it was removed");
     }
 }

@@ -129,7 +129,7 @@ impl MembershipManager {
                 return format!("the leader cannot check the large files: {error}");
             }
         };
-        let members = self.roster.now();
+        let members = self.roster.current();
         let fault = |id: &NodeId| {
             let what = match lacking.get(id)? {
                 Lack::Behind => "lacks some",
@@ -153,7 +153,7 @@ impl MembershipManager {
     /// `voters`. Call this only while no change of the voters is under way.
     pub(super) async fn withdraw_announced_voters(&self, voters: &BTreeSet<NodeId>) {
         if let Some(files) = self.files.get()
-            && let Err(error) = files.retention.settle_voters(voters).await
+            && let Err(error) = files.retention.withdraw_announced_voters(voters).await
         {
             tracing::debug!(%error, "the tree still names other voters");
         }

@@ -30,7 +30,7 @@ use litefs_py_base::durable;
 use litefs_py_base::members::{MemberRefusal, MemberRequest};
 use litefs_py_commit::Arbiter;
 use litefs_py_logic::cluster::IntendedRole;
-use litefs_py_mesh::{Call, Identity, LogMembers, request_certificate};
+use litefs_py_mesh::{Call, Identity, LogMembers, new_key_and_request};
 use litefs_py_store::off_worker;
 use litefs_py_supervision::Job;
 
@@ -54,17 +54,17 @@ const ANNOUNCED_FILE: &str = "address";
 /// Keeps the roster and the mesh up to date with the log's list of members. Runs until the node stops.
 pub async fn follow_members(manager: Arc<MembershipManager>, arbiter: Arc<Arbiter>) {
     let mut changes = manager.raft.membership();
-    let member_list = manager.roster.now();
+    let member_list = manager.roster.current();
     // `save_founding_file` writes the members beside the certificate. If the data directory is ever lost, that file
     // lets the node find them, and keeps it from founding a second cluster.
     if member_list.index.is_some() && manager.raft.applied().borrow().is_some() {
-        founding::remember(&manager.config, &member_list);
+        founding::save_founding_file(&manager.config, &member_list);
     }
     // This remembers since when an unknown node is being refused, so that the error is logged only once.
     let mut refusal = StrangerRefusal::default();
     loop {
         changes.mark_unchanged();
-        let before = manager.roster.now();
+        let before = manager.roster.current();
         // A node that was away refuses the members that have joined meanwhile, perhaps even the leader. So if an
         // unknown node connects, it asks the members that it knows for a newer list.
         if manager.learn_of_new_members(&mut refusal).await {
@@ -80,7 +80,7 @@ pub async fn follow_members(manager: Arc<MembershipManager>, arbiter: Arc<Arbite
 
 /// Updates the roster if Raft's members or the registry's removed nodes differ from it.
 async fn follow_log_once(manager: &MembershipManager, arbiter: &Arbiter) {
-    let before = manager.roster.now();
+    let before = manager.roster.current();
     let same_members = manager.raft.membership().borrow().index == before.index;
     if same_members && removed_members(manager).keys().all(|id| before.removed.contains_key(id)) {
         return;
@@ -97,9 +97,9 @@ async fn follow_log_once(manager: &MembershipManager, arbiter: &Arbiter) {
 
 /// Connects to the members that the roster has gained since it was `before`, and disconnects those that it has lost.
 async fn act_on_roster(manager: &MembershipManager, arbiter: &Arbiter, before: &MemberList) {
-    let member_list = manager.roster.now();
+    let member_list = manager.roster.current();
     if member_list.index.is_some() {
-        founding::remember(&manager.config, &member_list);
+        founding::save_founding_file(&manager.config, &member_list);
     }
     tell_mesh(manager);
     let gone = before.members.keys().filter(|id| !member_list.members.contains_key(id));
@@ -123,14 +123,14 @@ async fn act_on_roster(manager: &MembershipManager, arbiter: &Arbiter, before: &
 fn removed_members(manager: &MembershipManager) -> BTreeMap<NodeId, String> {
     let state = manager.raft.state();
     let nodes = state.registry().nodes().iter();
-    let removed = nodes.filter(|(_, node)| node.part == IntendedRole::Removed);
+    let removed = nodes.filter(|(_, node)| node.role == IntendedRole::Removed);
     removed.map(|(id, node)| (*id, node.name.clone())).collect()
 }
 
 /// Tells the mesh what it has to exchange with other nodes when they connect: the log index of this node's list of
 /// members, the removed members, and the cluster's version.
 pub fn tell_mesh(manager: &MembershipManager) {
-    let member_list = manager.roster.now();
+    let member_list = manager.roster.current();
     let applied = manager.raft.applied().borrow().map(|entry| entry.index);
     // Other nodes take the index as proof that this node is a member, so it is passed on only once its entry is
     // applied. Before that, the entry may never be committed.
@@ -166,7 +166,7 @@ pub async fn keep_certificate(manager: Arc<MembershipManager>) {
     let renew = || async {
         update_trusted_cas(&manager);
         // An expired certificate is replaced by an interim one first, so that the node can reach the leader.
-        manager.bridge_expiry();
+        manager.update_interim_certificate();
         renew_certificate_if_due(&manager).await
     };
     sleep(POLL_INTERVAL).await;
@@ -240,7 +240,7 @@ async fn renew_certificate_if_due(manager: &MembershipManager) -> Result<(), Mem
 
 /// Creates a new key, asks the leader to sign a certificate for it, and begins to use both.
 async fn renew(manager: &MembershipManager) -> Result<(), MemberRefusal> {
-    let (key_pem, request) = request_certificate().map_err(unavailable)?;
+    let (key_pem, request) = new_key_and_request().map_err(unavailable)?;
     let leader = manager.leader()?;
     let chain_pem = if leader == manager.own_id {
         manager.renew(manager.own_id, &request)?
@@ -257,7 +257,7 @@ async fn renew(manager: &MembershipManager) -> Result<(), MemberRefusal> {
 async fn compare_clocks(manager: &MembershipManager) {
     for node in manager.roster.others(manager.own_id) {
         if let Ok(report) = manager.ask_certificates(node).await {
-            check_clock(&manager.roster.now().name_of(node), report.unix_ms);
+            check_clock(&manager.roster.current().name_of(node), report.unix_ms);
         }
     }
 }
@@ -270,7 +270,7 @@ async fn compare_clocks(manager: &MembershipManager) {
 async fn announce_address(manager: &MembershipManager) -> Result<bool, MemberRefusal> {
     let MembershipManager { own_id, config, mesh, roster, .. } = manager;
     let configured = config.members.iter().find(|member| member.id == config.node.id);
-    let member_list = roster.now();
+    let member_list = roster.current();
     let Some(configured) = configured else { return Ok(false) };
     let Some(listed) = member_list.members.get(own_id) else { return Ok(false) };
     if member_list.index.is_none() {
@@ -292,7 +292,7 @@ async fn announce_address(manager: &MembershipManager) -> Result<bool, MemberRef
         futures::future::join_all(calls).await;
         let name = listed.name.clone();
         let address = configured.address.clone();
-        manager.ask(MemberRequest::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;
+        manager.administer(MemberRequest::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;
         tracing::info!(before = listed.address, now = configured.address, "this node has moved");
     }
     let written = off_worker(|| durable::write(&path, configured.address.as_bytes()));

@@ -25,7 +25,7 @@ use litefs_py_base::clock::unix_ms;
 use litefs_py_config::{Config, TlsSettings};
 use litefs_py_logic::cluster::RootCertificate;
 use litefs_py_mesh::{
-    Ca, Identity, Mesh, MeshError, ca_sha256, certificate_dates, is_signed_by, request_certificate,
+    Ca, Identity, Mesh, MeshError, ca_sha256, certificate_dates, is_signed_by, new_key_and_request,
     write_private, write_public,
 };
 use litefs_py_store::off_worker;
@@ -171,8 +171,11 @@ impl Certificates {
 
     /// Presents an interim certificate for as long as the stored one is not valid by its dates. `own_cas` returns the
     /// CAs whose keys this node has. The caller repeats this periodically.
-    // RENAME bridge_expiry -> update_interim_certificate
-    pub fn bridge_expiry(&self, mesh: &Mesh, own_cas: impl FnOnce() -> Vec<RootCertificate>) {
+    pub fn update_interim_certificate(
+        &self,
+        mesh: &Mesh,
+        own_cas: impl FnOnce() -> Vec<RootCertificate>,
+    ) {
         let loaded = self.current();
         let now = SystemTime::now();
         let dates = certificate_dates(&loaded.identity.chain_pem);
@@ -219,7 +222,7 @@ impl Certificates {
         // `place` only says in error messages where the certificate and the key come from.
         let place = "the cluster's CA";
         let ca = Ca::from_pem(root.certificate_pem.clone(), &root.key_pem, place, place)?;
-        let (key_pem, request) = request_certificate()?;
+        let (key_pem, request) = new_key_and_request()?;
         let (chain_pem, _) = ca.sign(&self.name, &request, self.settings.validity)?;
         let dates = certificate_dates(&chain_pem)?;
         mesh.set_identity(&Identity { chain_pem, key_pem }, &loaded.ca_pem)?;

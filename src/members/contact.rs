@@ -38,7 +38,7 @@ impl ContactMeter {
         now: Instant,
         acknowledged_sent_at: &mut Option<Instant>,
     ) {
-        let Some(heartbeat_age) = raft.quorum_age() else { return };
+        let Some(heartbeat_age) = raft.acknowledged_heartbeat_age() else { return };
         let Some(sent_at) = now.checked_sub(heartbeat_age) else { return };
         // An answer to a later heartbeat than at the last poll is a sign of a majority now, even if it was slow.
         if acknowledged_sent_at.is_none_or(|previous| sent_at > previous + CLOCK_NOISE) {
@@ -70,7 +70,7 @@ impl ContactMeter {
     pub fn quorum_age(&self, raft: &RaftNode) -> Option<Duration> {
         if raft.leadership().borrow().is_leader {
             // Raft counts from when the heartbeat was sent. Subtracting the round trip counts from the answer instead.
-            Some(raft.quorum_age()?.saturating_sub(*self.round_trip.lock()))
+            Some(raft.acknowledged_heartbeat_age()?.saturating_sub(*self.round_trip.lock()))
         } else {
             self.last_contact.lock().map(|at| at.elapsed())
         }

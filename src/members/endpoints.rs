@@ -125,10 +125,10 @@ impl MembershipManager {
             }
             NewAddressCall::NUMBER => {
                 let address = NewAddressCall::read_request(request)?;
-                let name = self.roster.now().name_of(from);
+                let name = self.roster.current().name_of(from);
                 check_member(&name, &address).map_err(HandlerError::failed)?;
                 // The mesh tries this address too, whenever the one in the log does not answer.
-                self.mesh.look_for(from, address);
+                self.mesh.set_fallback_address(from, address);
                 NewAddressCall::write_answer(&())
             }
             WaitReasonsCall::NUMBER => WaitReasonsCall::write_answer(&self.wait_reasons.lock()),

@@ -86,7 +86,7 @@ impl MembershipManager {
         if let Some(problem) = self.engine_dispute() {
             tracing::error!("{problem}");
         }
-        let mut changes = self.raft.changes();
+        let mut changes = self.raft.metadata_changes();
         loop {
             changes.mark_unchanged();
             let engine = self.raft.state().engine();

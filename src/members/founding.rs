@@ -67,8 +67,7 @@ pub fn has_damaged_founding_file(config: &Config) -> bool {
 }
 
 /// Writes the founding file with these members, unless it says the same already. A failure is only logged.
-// RENAME remember -> save_founding_file
-pub fn remember(config: &Config, known: &MemberList) {
+pub fn save_founding_file(config: &Config, known: &MemberList) {
     let path = founding_file_path(&config.mesh.tls.cert);
     let cluster = config.cluster.clone();
     let node = config.node.id;
@@ -107,8 +106,7 @@ pub enum FirstStep {
     /// Continues with its log.
     Continue,
     /// Founds a new cluster, unless another node does.
-    // RENAME Found -> FoundCluster
-    Found,
+    FoundCluster,
     /// Waits for the other members.
     Wait,
     /// Gets the data from the other members.
@@ -122,7 +120,7 @@ pub enum FirstStep {
 pub fn known_members(config: &Config) -> Vec<(String, String)> {
     // The roster is the stored list of members. Without one, it uses the founding file, and then the configuration.
     let roster = Roster::open(config, config.data_dir.join(MEMBERS_FILE), remembered(config));
-    let known = roster.now();
+    let known = roster.current();
     known.members.values().map(|member| (member.name.clone(), member.address.clone())).collect()
 }
 
@@ -133,7 +131,7 @@ pub fn first_step(state: StartupState) -> FirstStep {
         StartupState { has_log: true, .. } => FirstStep::Continue,
         StartupState { was_founded: true, others: 1.., .. } => FirstStep::Fetch,
         StartupState { was_founded: true, .. } => FirstStep::Stop,
-        StartupState { may_bootstrap: true, .. } => FirstStep::Found,
+        StartupState { may_bootstrap: true, .. } => FirstStep::FoundCluster,
         StartupState { .. } => FirstStep::Wait,
     }
 }
@@ -159,7 +157,7 @@ mod tests {
             let bit = |n: u8| bits & (1 << n) != 0;
             let step = all(bit(0), bit(1), bit(2), usize::from(bit(3)));
             let may_found = !bit(0) && bit(1) && !bit(2);
-            assert_eq!(step == FirstStep::Found, may_found, "{bits:04b}");
+            assert_eq!(step == FirstStep::FoundCluster, may_found, "{bits:04b}");
             assert_eq!(step == FirstStep::Continue, bit(0), "{bits:04b}");
         }
         assert_eq!(all(NO_LOG, CONFIGURED, FOUNDED, 2), FirstStep::Fetch, "a disk was wiped");
@@ -174,7 +172,7 @@ mod tests {
         config.mesh.tls.cert = directory.path().join("node.crt");
         assert_eq!(remembered(&config), None);
         let known = MemberList { index: Some(7), ..MemberList::default() };
-        remember(&config, &known);
+        save_founding_file(&config, &known);
         assert_eq!(remembered(&config), Some(known));
         config.node.id += 1;
         assert_eq!(remembered(&config), None);

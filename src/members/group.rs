@@ -101,8 +101,7 @@ impl NodeGroup {
     }
 
     /// Connects Raft after it has replayed its log, and starts the two background tasks.
-    // RENAME follow -> connect_raft
-    pub fn follow(self: &Arc<Self>, raft: Arc<RaftNode>, tasks: &Tasks) {
+    pub fn connect_raft(self: &Arc<Self>, raft: Arc<RaftNode>, tasks: &Tasks) {
         let mut leadership = raft.leadership();
         if !self.raft.connect(&raft) {
             // Raft was connected before, so the tasks are running already.
@@ -179,7 +178,7 @@ impl Group for NodeGroup {
     }
 
     fn quorum_set(&self) -> QuorumSet {
-        self.roster.now().quorum_set()
+        self.roster.current().quorum_set()
     }
 
     /// Whether this node is one of two, and is a quorum by itself. It has then borrowed the vote of their *witness*, a
@@ -188,18 +187,18 @@ impl Group for NodeGroup {
         self.raft.get().is_some_and(|raft| raft.works_alone())
     }
 
-    fn reaches(&self, node: NodeId) -> bool {
+    fn can_reach(&self, node: NodeId) -> bool {
         node == self.own_id || self.mesh.peer_state(node) == Some(PeerEventKind::Up)
     }
 
     /// Whether this node has lately led a majority, or had an open connection to the leader.
-    fn in_touch(&self) -> bool {
+    fn has_quorum_contact(&self) -> bool {
         self.contact_meter.is_in_touch()
     }
 
     /// The time by which the next sign of a quorum is overdue, or the maximum if this node is out of touch. Unlike
     /// `in_touch`, this goes by the leader's heartbeats, and not by an open connection.
-    fn silence(&self) -> Duration {
+    fn time_without_quorum_contact(&self) -> Duration {
         let last_heartbeat =
             self.raft.get().and_then(|raft| raft.leader_committed()).map(|(at, _)| at);
         self.contact_meter.majority_overdue_by(last_heartbeat, self.heartbeat)
@@ -215,7 +214,7 @@ impl Group for NodeGroup {
     }
 
     /// Tells Raft that a program on `node` waits for the log, so that no message to that node is delayed for batching.
-    fn expedite(&self, node: NodeId) {
+    fn skip_batching_for(&self, node: NodeId) {
         if let Ok(raft) = self.raft.running() {
             raft.expedite(node);
         }
@@ -225,7 +224,7 @@ impl Group for NodeGroup {
     fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
             let raft = self.raft.running()?;
-            if let Some(commit) = command.commit() {
+            if let Some(commit) = command.single_commit() {
                 resize_for(raft, commit).await?;
             }
             let is_own_tree =

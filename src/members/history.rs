@@ -56,7 +56,7 @@ impl History {
         let history = Self { path, changes, incidents, news, saving };
         // The lines have no tag. So the text is parsed twice, and each pass skips the lines of the other type.
         history.merge_changes(text.lines().filter_map(|line| serde_json::from_str(line).ok()));
-        history.update(|list| {
+        history.with_incidents(|list| {
             list.merge(text.lines().filter_map(|line| serde_json::from_str(line).ok()));
         });
         history
@@ -118,8 +118,7 @@ impl History {
     }
 
     /// Reads or changes the incidents other than the changes of the leader.
-    // RENAME update -> with_incidents
-    pub fn update<T>(&self, change: impl FnOnce(&mut IncidentList) -> T) -> T {
+    pub fn with_incidents<T>(&self, change: impl FnOnce(&mut IncidentList) -> T) -> T {
         let mut list = self.incidents.lock();
         let before = list.clone();
         let result = change(&mut list);
@@ -142,7 +141,7 @@ impl History {
             last_change: last_change.as_ref(),
             now_ms: signed_unix_ms(),
         };
-        problems.into_iter().map(|problem| work.explain(problem)).collect()
+        problems.into_iter().map(|problem| work.soften_if_planned(problem)).collect()
     }
 
     /// Notifies whenever the history has changed.
@@ -215,7 +214,7 @@ mod tests {
             !history.merge_changes([change(600, "n2", "n2", Cause::First)]),
             "one leader a term"
         );
-        history.update(|list| list.begin(outage(5)));
+        history.with_incidents(|list| list.begin(outage(5)));
         history.save().await;
         let text = fs::read_to_string(&path).unwrap();
         assert_eq!(text.lines().count(), CHANGES_MAX + 1);
@@ -258,7 +257,7 @@ mod tests {
             ..change(term, "n1", "n1", Cause::NoQuorum)
         };
         history.merge_changes([elected(1, 500), elected(2, 31_000), elected(3, 32_000)]);
-        history.update(|list| list.begin(outage(1000)));
+        history.with_incidents(|list| list.begin(outage(1000)));
         let times: Vec<_> = history.changes().iter().map(|one| one.without_leader_ms).collect();
         assert_eq!(times, [Some(2), Some(30_000), Some(2)]);
     }

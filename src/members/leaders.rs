@@ -115,13 +115,12 @@ impl LeaderTracker {
     }
 
     /// How many leaders this process has seen.
-    // RENAME changes -> leaders_seen
-    pub fn changes(&self) -> u64 {
+    pub fn leaders_seen(&self) -> u64 {
         self.leaders_seen.load(Ordering::Relaxed)
     }
 
     fn name(&self, id: NodeId) -> String {
-        self.roster.now().name_of(id)
+        self.roster.current().name_of(id)
     }
 
     /// On the leader: hands the leadership over to the given node, or to the voter whose log is furthest, and returns

@@ -48,12 +48,13 @@ pub use certificates::Certificates;
 pub use certificates::TlsFileError;
 pub use engine::OtherEngine;
 pub use founding::{
-    FirstStep, StartupState, first_step, founding_file_path, has_damaged_founding_file, known_members, remember, remembered,
+    FirstStep, StartupState, first_step, founding_file_path, has_damaged_founding_file,
+    known_members, remembered, save_founding_file,
 };
 pub use group::NodeGroup;
 pub use history::History;
 pub use leaders::LeaderTracker;
-pub use membership::{LateFiles, MembershipManager};
+pub use membership::{FilesCell, MembershipManager};
 pub use mesh::make_mesh;
 pub use peer_watch::watch_peers;
 pub use peers::ChangeFailure;

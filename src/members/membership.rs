@@ -31,7 +31,7 @@ use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
 use litefs_py_config::Config;
 use litefs_py_files::Files;
-use litefs_py_logic::cluster::{Authority, Change, Refused, RootCertificate};
+use litefs_py_logic::cluster::{Authority, Change, ChangeRefusal, RootCertificate};
 use litefs_py_mesh::{Ca, Call, CallError, Mesh};
 use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 
@@ -39,8 +39,7 @@ use litefs_py_raft::{ProposeError, RaftError, RaftNode};
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A cell for the service of the mount's ordinary files. It is set some time after the start, once the node serves them.
-// RENAME LateFiles -> FilesCell
-pub type LateFiles = Arc<OnceLock<Arc<Files>>>;
+pub type FilesCell = Arc<OnceLock<Arc<Files>>>;
 
 /// Changes who belongs to the cluster. It carries out operators' requests, admits new nodes, renews certificates and
 /// hands the leadership over. Each node has one, which passes on to the leader what it cannot decide.
@@ -72,7 +71,7 @@ pub struct MembershipManager {
     pub(super) databases: Arc<AllDatabases>,
     /// The store of the blocks of large files, which a change of the voters must not lose.
     pub(super) blocks: Arc<Blocks>,
-    pub(super) files: LateFiles,
+    pub(super) files: FilesCell,
     /// The lock that the leader holds while it changes the members, so that it makes one change at a time.
     pub(super) change_lock: Mutex<()>,
     /// For each member whose change waits, the reason that the leader found last.
@@ -128,7 +127,7 @@ impl MembershipManager {
     }
 
     /// The cell for the node's files. Once it is set, a change of the voters waits for their blocks.
-    pub fn files(&self) -> LateFiles {
+    pub fn files(&self) -> FilesCell {
         Arc::clone(&self.files)
     }
 
@@ -139,7 +138,7 @@ impl MembershipManager {
 
     /// Tells the node to stop, because another member says that it was removed.
     pub(super) fn note_removal_by(&self, member: NodeId) {
-        let by = self.roster.now().name_of(member);
+        let by = self.roster.current().name_of(member);
         let why = format!("{by} says that this node was removed from the cluster");
         self.removed.send_replace(Some(why));
     }
@@ -176,7 +175,7 @@ impl MembershipManager {
         let mut list = self.roster.changes();
         let index = self.raft.membership().borrow().index;
         let _ = timeout(ANSWER_TIMEOUT, list.wait_for(|known| known.index >= index)).await;
-        self.roster.now()
+        self.roster.current()
     }
 
     /// The id for a new member. Ids are never used again.
@@ -198,8 +197,8 @@ impl MembershipManager {
             Err(error) => return Err(unavailable(error)),
         };
         Err(match refused {
-            Refused::TokenUnknown => MemberRefusal::Unknown(refused.to_string()),
-            Refused::NameTaken | Refused::NumberTaken | Refused::TokenExists => {
+            ChangeRefusal::TokenUnknown => MemberRefusal::Unknown(refused.to_string()),
+            ChangeRefusal::NameTaken | ChangeRefusal::NumberTaken | ChangeRefusal::TokenExists => {
                 MemberRefusal::Conflict(refused.to_string())
             }
             _ => MemberRefusal::Refused(refused.to_string()),
@@ -237,7 +236,7 @@ impl MembershipManager {
             .map_err(|error| refused(&error))?;
         let signs = RootCertificate { certificate_pem: certificate, key_pem: key };
         let authority = Authority { signs, rotation: None };
-        self.change_registry(Change::Certify(authority.clone())).await?;
+        self.change_registry(Change::ReplaceAuthority(authority.clone())).await?;
         tracing::info!("the cluster holds its CA's key from now on");
         Ok(authority)
     }
@@ -252,7 +251,7 @@ impl MembershipManager {
             .max_by_key(|(_, progress)| progress.matched)
             .ok_or_else(|| RaftError::Membership("no voter that could lead is reachable".into()))?;
         let requested_by =
-            format!("a change of the members, on {}", self.roster.now().name_of(self.own_id));
+            format!("a change of the members, on {}", self.roster.current().name_of(self.own_id));
         self.leaders.hand_over(Some(to), Cause::Switchover, Some(requested_by)).await
     }
 }

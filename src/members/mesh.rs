@@ -21,7 +21,7 @@ pub fn make_mesh(
     let mesh = Mesh::new(MeshConfig {
         cluster: config.cluster.clone(),
         local: me,
-        peers: roster.now().peers(),
+        peers: roster.current().peers(),
         identity: certificates.identity(),
         ca_pem: certificates.ca_pem(),
     })?;

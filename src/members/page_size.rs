@@ -54,7 +54,7 @@ pub async fn resize_for(raft: &RaftNode, commit: &Commit) -> Result<(), GroupErr
     let base = commit.base;
     let page_size = commit.page_size;
     let resize = Resize { database, incarnation, base, page_size };
-    let changed = raft.change_registry(Change::Resize(resize)).await;
+    let changed = raft.change_registry(Change::SetPageSize(resize)).await;
     // `drop` ignores a refusal of the resize. The database has changed then, and the log refuses the transaction
     // too.
     Ok(changed.map(drop)?)

@@ -23,7 +23,7 @@ use super::roster::{MemberList, Roster};
 use litefs_py_base::applications::ApplicationError;
 use litefs_py_base::{ClusterVersion, NodeId, QuorumSet, UpgradeUnfinished};
 use litefs_py_commit::peers::Group;
-use litefs_py_logic::cluster::{Change, Refused};
+use litefs_py_logic::cluster::{Change, ChangeRefusal};
 use litefs_py_mesh::{
     Call, CallError, CodecError, Connection, Mesh, MeshError, PeerEvent, Purpose, Transport,
 };
@@ -56,13 +56,12 @@ impl Peers {
     }
 
     /// All members, including this node.
-    // RENAME known -> member_list
-    pub fn known(&self) -> Arc<MemberList> {
-        self.roster.now()
+    pub fn member_list(&self) -> Arc<MemberList> {
+        self.roster.current()
     }
 
     pub fn name_of(&self, node: NodeId) -> String {
-        self.known().name_of(node)
+        self.member_list().name_of(node)
     }
 
     pub fn others(&self) -> Vec<NodeId> {
@@ -128,7 +127,7 @@ pub enum ChangeFailure {
     #[error(transparent)]
     UpgradeUnfinished(#[from] UpgradeUnfinished),
     #[error(transparent)]
-    Refused(#[from] Refused),
+    Refused(#[from] ChangeRefusal),
     #[error("no leader is known, so nothing was changed; try again when the cluster has a quorum")]
     NoLeader,
     #[error("no quorum has confirmed the change, which may still take effect: {0}")]
@@ -171,7 +170,7 @@ impl Peers {
         feature: &str,
         timeout: Duration,
     ) -> Result<u64, ChangeFailure> {
-        self.require(change.needed_version(), feature).await?;
+        self.require_version(change.needed_version(), feature).await?;
         let deadline = Instant::now() + timeout;
         let timed_out = |_| ChangeFailure::Unconfirmed(format!("no answer within {timeout:?}"));
         let index = loop {
@@ -215,8 +214,7 @@ impl Peers {
 
     /// Checks that the cluster has the version that a feature needs, such as "litefs-py app rollback". Unless some
     /// member is known to run an older release, this waits a few seconds for the version to be raised.
-    // RENAME require -> require_version
-    pub async fn require(
+    pub async fn require_version(
         &self,
         needed: ClusterVersion,
         feature: &str,
@@ -224,9 +222,9 @@ impl Peers {
         if self.cluster_version() >= needed {
             return Ok(());
         }
-        let mut changes = self.raft.changes();
+        let mut changes = self.raft.metadata_changes();
         // `release_of` gives the newest cluster version that a connected member knows.
-        let is_older = |node| match self.mesh.release_of(node) {
+        let is_older = |node| match self.mesh.newest_version_of(node) {
             Some(Ok(newest)) => newest < needed,
             // The member's release is so old that this node refuses to connect to it.
             Some(Err(_)) => true,
@@ -246,7 +244,7 @@ impl Peers {
     /// gone back to the previous release.
     pub fn upgrade_obstacles(&self) -> Vec<String> {
         let is_raised = self.cluster_version() >= ClusterVersion::NEWEST;
-        let obstacle = |(node, name): (NodeId, String)| match self.mesh.release_of(node) {
+        let obstacle = |(node, name): (NodeId, String)| match self.mesh.newest_version_of(node) {
             Some(Ok(newest)) if newest >= ClusterVersion::NEWEST => None,
             Some(Ok(_)) => Some(format!("{name} runs the release before; upgrade it")),
             Some(Err(why)) => Some(format!("{name} {why}")),

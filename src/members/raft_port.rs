@@ -37,7 +37,7 @@ impl RaftPort {
 
     pub fn keep_staged(&self, sha256: [u8; 32], len: u64) {
         // A file that was looked up recently is not removed.
-        let _exists = self.staged.has(sha256, len);
+        let _exists = self.staged.confirm_and_retain(sha256, len);
     }
 
     pub async fn fetch_staged(

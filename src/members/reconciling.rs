@@ -238,12 +238,12 @@ impl MembershipManager {
     /// refuse the node from then on, and it moves its data out of use when it hears of that. Any other role stays.
     async fn make_removal_final(&self, node: NodeId) -> Result<(), MemberRefusal> {
         let record = self.raft.state().registry().nodes().get(&node).cloned();
-        let Some(record) = record.filter(|record| record.part == IntendedRole::Leaving) else {
+        let Some(record) = record.filter(|record| record.role == IntendedRole::Leaving) else {
             return Ok(());
         };
         self.change_registry(Change::Register {
             node,
-            record: Node { part: IntendedRole::Removed, ..record },
+            record: Node { role: IntendedRole::Removed, ..record },
         })
         .await
     }
@@ -251,7 +251,7 @@ impl MembershipManager {
     /// The change of this member that was accepted and is not done yet.
     pub fn waiting_change(&self, id: NodeId) -> Option<WaitingChange> {
         let state = self.raft.state();
-        let votes = self.roster.now().voters.contains(&id);
+        let votes = self.roster.current().voters.contains(&id);
         let change = steps::change_of(state.registry().nodes().get(&id)?, votes)?;
         let why = self.wait_reasons.lock().get(&id).cloned();
         Some(WaitingChange { change, why: why.unwrap_or_else(|| "no leader has said why".into()) })
@@ -260,7 +260,7 @@ impl MembershipManager {
     /// On a follower: asks the leader why changes wait, if any do.
     pub(super) async fn ask_wait_reasons(&self) {
         let has_waiting_change =
-            self.roster.now().members.keys().any(|id| self.waiting_change(*id).is_some());
+            self.roster.current().members.keys().any(|id| self.waiting_change(*id).is_some());
         let reasons: Option<Reasons> = if has_waiting_change && let Ok(leader) = self.leader() {
             WaitReasonsCall::call(&self.mesh, leader, &(), ANSWER_TIMEOUT).await.ok()
         } else {

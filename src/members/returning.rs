@@ -31,9 +31,8 @@ pub(super) struct StrangerRefusal {
 impl MembershipManager {
     /// While this node's certificate is expired, presents an interim one that it signs itself, until the leader has
     /// renewed it. Without one, it could not even ask for the renewal.
-    // RENAME bridge_expiry -> update_interim_certificate
-    pub fn bridge_expiry(&self) {
-        self.certificates.bridge_expiry(&self.mesh, || self.own_cas());
+    pub fn update_interim_certificate(&self) {
+        self.certificates.update_interim_certificate(&self.mesh, || self.own_cas());
     }
 
     /// The CAs whose keys this node has. The one that signs comes first.
@@ -52,7 +51,7 @@ impl MembershipManager {
 
     /// This node's list of the members, if it is known to be committed.
     pub(super) fn committed_members(&self) -> Option<MemberList> {
-        let known = self.roster.now();
+        let known = self.roster.current();
         let applied = self.raft.applied().borrow().map(|entry| entry.index);
         let is_applied = |index| applied.is_some_and(|applied| applied >= index);
         known.index.is_some_and(is_applied).then(|| (*known).clone())
@@ -61,7 +60,7 @@ impl MembershipManager {
     /// If a stranger says that it is a member by a later entry of the log, asks the known members for their lists, and
     /// adopts the newest. Returns whether the roster has changed.
     pub(super) async fn learn_of_new_members(&self, refusal: &mut StrangerRefusal) -> bool {
-        let known = self.roster.now();
+        let known = self.roster.current();
         let stranger = self.mesh.strangers().borrow().clone();
         let is_new = |stranger: &Stranger| {
             known.index.is_none_or(|index| stranger.index > index)

@@ -132,8 +132,7 @@ impl Roster {
     }
 
     /// The present list.
-    // RENAME now -> current
-    pub fn now(&self) -> Arc<MemberList> {
+    pub fn current(&self) -> Arc<MemberList> {
         Arc::clone(&self.list.borrow())
     }
 
@@ -166,7 +165,7 @@ impl Roster {
             address: member.address.clone(),
         };
         let members = membership.members.iter().map(|(id, member)| (*id, to_entry(member)));
-        let old = self.now();
+        let old = self.current();
         // The id of a removed member is never used again, so the removed members only accumulate.
         let removed = old.removed.clone().into_iter().chain(removed).collect();
         let mut new = MemberList {
@@ -190,7 +189,7 @@ impl Roster {
     /// Adopts the committed list of another member if it is newer, and returns whether it was. This node would
     /// otherwise refuse the members that have joined during its absence.
     pub fn adopt(&self, mut new: MemberList) -> bool {
-        let old = self.now();
+        let old = self.current();
         if new.index <= old.index {
             return false;
         }
@@ -271,7 +270,7 @@ mod tests {
         assert!(roster.follow(&membership(7, &[2, 3]), BTreeMap::new(), CURRENT));
         assert!(!roster.follow(&membership(7, &[2, 3]), BTreeMap::new(), CURRENT));
         for roster in [roster, Roster::open(&config(), path.clone(), None)] {
-            let list = roster.now();
+            let list = roster.current();
             assert_eq!(list.members[&NodeId(2)].address, "log2:1");
             assert_eq!(roster.first_contacts()[&NodeId(2)], "h2:1");
             assert_eq!(list.members[&NodeId(3)].address, "log3:1");

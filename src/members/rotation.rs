@@ -65,7 +65,7 @@ impl MembershipManager {
             key_pem: next.key_pem(),
         };
         authority.rotation = Some(Rotation::Spreading { next });
-        self.change_registry(Change::Certify(authority)).await?;
+        self.change_registry(Change::ReplaceAuthority(authority)).await?;
         tracing::info!("the CA is being rotated: first, all members have to trust the new one");
         Ok(Told::Accepted {
             what:
@@ -113,7 +113,7 @@ impl MembershipManager {
             }
             _ => None,
         };
-        let known = self.roster.now();
+        let known = self.roster.current();
         let asked = known.members.iter().map(async |(id, member)| {
             let why = match self.ask_certificates(*id).await {
                 // For a member that is ready, the `?` yields `None`.
@@ -152,7 +152,7 @@ impl MembershipManager {
             Rotation::Renewing { .. } => Authority { signs: signs.clone(), rotation: None },
         };
         let done = authority.rotation.is_none();
-        match self.change_registry(Change::Certify(authority)).await {
+        match self.change_registry(Change::ReplaceAuthority(authority)).await {
             Ok(()) if done => {
                 tracing::info!("the CA was rotated; the old one is no longer trusted");
             }

@@ -64,7 +64,7 @@ impl MembershipManager {
     /// # Errors
     /// Such a process exists.
     pub async fn check_for_duplicate(&self) -> Result<(), DuplicateNode> {
-        let known = self.roster.now();
+        let known = self.roster.current();
         let Some(own) = known.members.get(&self.own_id) else { return Ok(()) };
         let name = own.name.clone();
         let address = own.address.clone();
@@ -91,8 +91,7 @@ impl MembershipManager {
     ///
     /// `is_resuming` says that only the daemon was restarted, while applications kept their databases open. The data
     /// directory cannot be an old copy then, and the check is skipped.
-    // RENAME begin_or_fail -> allow_raft_or_fail
-    pub async fn begin_or_fail(
+    pub async fn allow_raft_or_fail(
         self: Arc<Self>,
         is_resuming: bool,
         failure: Sender<Option<String>>,
@@ -113,7 +112,7 @@ impl MembershipManager {
                 return Ok(());
             }
         }
-        self.raft.begin().await
+        self.raft.allow_campaigning().await
     }
 
     /// Stops this node when a stranger shows that its log is an old copy. Runs until then.
@@ -125,7 +124,8 @@ impl MembershipManager {
             let Some(stranger) = strangers.borrow_and_update().clone() else { continue };
             let since_heard =
                 first_heard.entry(stranger.node).or_insert_with(Instant::now).elapsed();
-            let since_acknowledged = self.raft.quorum_age().unwrap_or(Duration::MAX);
+            let since_acknowledged =
+                self.raft.acknowledged_heartbeat_age().unwrap_or(Duration::MAX);
             if has_stale_log(
                 self.leads(),
                 self.lacks_entry_of(&stranger),
@@ -150,7 +150,7 @@ impl MembershipManager {
 
     /// Tells the node to stop, in the same way as after its removal: it has to join again with empty data.
     fn stop_as_stale(&self, stranger: &Stranger) {
-        let me = self.roster.now().name_of(self.own_id);
+        let me = self.roster.current().name_of(self.own_id);
         self.removed.send_replace(Some(format!(
             "{} (number {}) is a member by entry {} of the cluster's log, which this node's log lacks: its data is \
              an old copy, and the cluster went on without it. Remove it there first: litefs-py member remove {me}",

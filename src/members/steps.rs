@@ -61,7 +61,7 @@ pub fn next(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Ste
 
 /// What has yet to happen to a member with this entry in the registry, given whether it `votes` at present.
 pub fn change_of(node: &Node, votes: bool) -> Option<MemberChange> {
-    match node.part {
+    match node.role {
         _ if !node.stays() => Some(MemberChange::Removal),
         IntendedRole::Voter if !votes => Some(MemberChange::Promotion),
         IntendedRole::Learner if votes => Some(MemberChange::Demotion),
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     fn node(part: IntendedRole) -> Node {
-        Node { name: "n".into(), address: "h:1".into(), part }
+        Node { name: "n".into(), address: "h:1".into(), role: part }
     }
 
     fn ids(ids: &[u64]) -> BTreeSet<NodeId> {
@@ -229,7 +229,7 @@ mod tests {
             for (id, node) in &wanted {
                 let there = members.members.contains_key(id);
                 let votes = members.voters.contains(id);
-                let meant = match node.part {
+                let meant = match node.role {
                     IntendedRole::Voter => (true, true),
                     IntendedRole::Learner => (true, false),
                     IntendedRole::Removed | IntendedRole::Leaving => (false, false),

@@ -54,7 +54,7 @@ impl MembershipManager {
             let why = "there is no other voter that could lead; add a node, or promote a learner";
             return Err(SwitchoverError::Refused(why.into()));
         }
-        let name = to.map_or_default(|to| self.roster.now().name_of(to));
+        let name = to.map_or_default(|to| self.roster.current().name_of(to));
         if let Some(to) = to.filter(|to| *to != self.own_id) {
             if !self.mesh.is_up(to) {
                 return Err(SwitchoverError::Refused(format!("{name} is not reachable")));
@@ -83,7 +83,7 @@ impl MembershipManager {
             return self.ask_to_switch_over(leader, Some(to), &asked, SECOND_TIMEOUT).await;
         }
         // The chosen node died at that moment, and the others elected another.
-        let now = self.roster.now().name_of(leader);
+        let now = self.roster.current().name_of(leader);
         Err(SwitchoverError::Unavailable(format!("{now} leads now, not {name}")))
     }
 }

@@ -93,7 +93,7 @@ impl MembershipManager {
 
         // Register it, fetch its present state, and let Raft's membership follow, which gives the witness its vote.
         if present.as_ref() != Some(&witness) {
-            self.change_registry(Change::Witness(Some(witness))).await?;
+            self.change_registry(Change::SetWitness(Some(witness))).await?;
         }
         self.raft.refresh_witness().await;
         self.reconcile_and_wait().await?;
@@ -116,7 +116,7 @@ impl MembershipManager {
 
     /// Whether the cluster has a quorum only with the witness's vote, because the other node is disconnected or behind.
     fn depends_on_witness(&self) -> bool {
-        self.raft.membership().borrow().witness.is_some() && !self.raft.has_partner()
+        self.raft.membership().borrow().witness.is_some() && !self.raft.is_partner_in_sync()
     }
 
     /// Allows replacing the witness only if it has failed while the quorum depends on it. Otherwise it can be removed
@@ -138,7 +138,7 @@ impl MembershipManager {
     /// Waits a few seconds until this node could borrow the witness's vote, and returns whether it can.
     async fn wait_until_usable(&self) -> bool {
         let usable = async {
-            while self.raft.witness().is_none_or(|witness| witness.problem.is_some()) {
+            while self.raft.witness_report().is_none_or(|witness| witness.problem.is_some()) {
                 sleep(POLL_INTERVAL).await;
             }
         };
@@ -151,7 +151,7 @@ impl MembershipManager {
         node: NodeId,
         witness: &WitnessRegistration,
     ) -> Result<(), MemberRefusal> {
-        let name = self.roster.now().name_of(node);
+        let name = self.roster.current().name_of(node);
         match WitnessCall::call(&self.mesh, node, witness, PROBE_TIMEOUT).await {
             Ok(None) => Ok(()),
             Ok(Some(why)) => Err(refused(&format!("{name}: {why}"))),
@@ -173,7 +173,7 @@ impl MembershipManager {
                   the one that is gone. If the witness has failed, litefs-py member add-witness replaces it",
             ));
         }
-        self.change_registry(Change::Witness(None)).await?;
+        self.change_registry(Change::SetWitness(None)).await?;
         self.reconcile_and_wait().await?;
         // `release` empties the record, so that another cluster can use the witness. That must not happen while the
         // witness still votes, because it would stop a node that has borrowed the vote.

@@ -21,13 +21,11 @@ pub enum Rejection {
     #[error("it is not the expected node; check the addresses and ids")]
     WrongNode,
     #[error("this node's release is too old for it; upgrade this machine")]
-    // RENAME Version -> ReleaseTooOld
-    Version,
+    ReleaseTooOld,
     #[error(
         "another process answers it at this node's address, so this machine may be a clone; switch the clone off"
     )]
-    // RENAME Clone -> ClonedMachine
-    Clone,
+    ClonedMachine,
 }
 
 /// Why this node refuses the *release* (the version of the program) that another one runs. The text follows that node's

@@ -63,7 +63,8 @@ pub fn message(bytes: &[u8]) {
 
 /// The seed inputs for [`message`].
 pub fn messages() -> Vec<Vec<u8>> {
-    let hello = Hello { from: NodeId(1), to: NodeId(2), listed: Some(3), process: Process::own(4) };
+    let hello =
+        Hello { from: NodeId(1), to: NodeId(2), members_index: Some(3), process: Process::own(4) };
     let request = Bytes::from_static(b"what");
     let call = Message::Call { id: 9, method: 64, request };
     let (head, len, body) = call.encode();

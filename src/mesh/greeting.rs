@@ -71,27 +71,26 @@ pub struct Process {
     /// same id and certificate.
     pub number: u64,
     /// The newest cluster version that its release knows.
-    // RENAME newest -> newest_cluster_version
-    pub newest: ClusterVersion,
+    pub newest_cluster_version: ClusterVersion,
 }
 
 impl Process {
     /// Describes this process, which has the random `number`.
     pub fn own(number: u64) -> Self {
-        Self { number, newest: ClusterVersion::NEWEST }
+        Self { number, newest_cluster_version: ClusterVersion::NEWEST }
     }
 
     /// Appends the process to the `bytes` of a message.
     fn encode(self, mut bytes: Vec<u8>) -> Bytes {
         bytes.put_u64(self.number);
-        bytes.put_u32(self.newest.0);
+        bytes.put_u32(self.newest_cluster_version.0);
         bytes.into()
     }
 
     /// Returns `None` for a release before 0.5.0, which sends no version.
     fn decode(mut bytes: &[u8]) -> Option<Self> {
         let number = bytes.try_get_u64().ok()?;
-        Some(Self { number, newest: ClusterVersion(bytes.try_get_u32().ok()?) })
+        Some(Self { number, newest_cluster_version: ClusterVersion(bytes.try_get_u32().ok()?) })
     }
 }
 
@@ -102,8 +101,7 @@ pub struct Hello {
     pub to: NodeId,
     /// The index of the log entry that has the sender's list of members ([`LogMembers::index`]). On the wire it is one
     /// higher, and 0 stands for `None`.
-    // RENAME listed -> members_index
-    pub listed: Option<u64>,
+    pub members_index: Option<u64>,
     pub process: Process,
 }
 
@@ -112,7 +110,7 @@ impl Hello {
         let mut bytes = vec![FORMAT];
         bytes.put_u64(self.from.0);
         bytes.put_u64(self.to.0);
-        bytes.put_u64(self.listed.map_or(0, |index| index.saturating_add(1)));
+        bytes.put_u64(self.members_index.map_or(0, |index| index.saturating_add(1)));
         self.process.encode(bytes)
     }
 
@@ -122,7 +120,7 @@ impl Hello {
         Some(Self {
             from: NodeId(bytes.try_get_u64().ok()?),
             to: NodeId(bytes.try_get_u64().ok()?),
-            listed: bytes.try_get_u64().ok()?.checked_sub(1),
+            members_index: bytes.try_get_u64().ok()?.checked_sub(1),
             process: Process::decode(bytes)?,
         })
     }
@@ -142,8 +140,8 @@ const VERDICTS: [(Result<(), Rejection>, [u8; 2]); 6] = [
     (Err(Rejection::UnknownMember), [1, 0]),
     (Err(Rejection::Removed), [1, 1]),
     (Err(Rejection::WrongNode), [2, 0]),
-    (Err(Rejection::Version), [3, 0]),
-    (Err(Rejection::Clone), [4, 0]),
+    (Err(Rejection::ReleaseTooOld), [3, 0]),
+    (Err(Rejection::ClonedMachine), [4, 0]),
 ];
 
 impl Answer {
@@ -166,8 +164,7 @@ impl Answer {
 }
 
 /// Extracts the member's name from the DNS name in a certificate. Returns an empty string if that is not of this cluster.
-// RENAME label -> member_name
-pub fn label(dns_name: &str, cluster: &str) -> String {
+pub fn member_name(dns_name: &str, cluster: &str) -> String {
     names::node_of(dns_name, cluster).unwrap_or_default()
 }
 
@@ -177,8 +174,8 @@ mod tests {
 
     #[test]
     fn the_wire_format_is_unchanged_and_needs_a_version() {
-        let process = Process { number: 7, newest: ClusterVersion::V5 };
-        let hello = Hello { from: NodeId(1), to: NodeId(2), listed: Some(8), process };
+        let process = Process { number: 7, newest_cluster_version: ClusterVersion::V5 };
+        let hello = Hello { from: NodeId(1), to: NodeId(2), members_index: Some(8), process };
         let bytes =
             [&[1][..], &[1_u64, 2, 9, 7].map(u64::to_be_bytes).concat(), &[0, 0, 0, 5]].concat();
         assert_eq!(hello.encode(), bytes);

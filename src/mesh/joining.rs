@@ -82,7 +82,7 @@ pub async fn ask_to_join(
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
             // A certificate that fails only by its dates points to a wrong clock, and not to another cluster.
-            return Err(match tls::wrong_clock(&error) {
+            return Err(match tls::clock_hint(&error) {
                 Some(why) => unreachable(why.to_owned()),
                 None => stranger(message_of(&error)),
             });

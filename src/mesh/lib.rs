@@ -63,7 +63,7 @@ pub use framing::log_throttle::LogThrottle;
 pub use greeting::{LogMembers, Stranger};
 pub use handler::{HandlerError, Handlers, NoStreams, RpcHandler, StreamHandler};
 pub use identity::ca::{
-    Ca, CaError, Identity, certificate_dates, certificate_expires, request_certificate,
+    Ca, CaError, Identity, certificate_dates, certificate_expires, new_key_and_request,
     write_private, write_public,
 };
 use identity::names::IdentityNameError;

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::calls::caller::{self, Caller};
 use super::connection::handshake::{Dialer, Dialled};
-use super::connection::socket::Resolved;
+use super::connection::socket::PeerAddressCache;
 use super::shared::Shared;
 use super::{MeshError, Outdated, Peer, Purpose, Rejection};
 use litefs_py_base::{Backoff, ClusterVersion, NodeId, panics};
@@ -83,7 +83,7 @@ impl LinkState {
 pub struct Link {
     pub peer: Peer,
     /// The cache of the peer's addresses, which other connections to it share.
-    pub resolved: Arc<Resolved>,
+    pub resolved: Arc<PeerAddressCache>,
     pub state: watch::Receiver<LinkState>,
     task: AbortHandle,
 }
@@ -103,7 +103,7 @@ impl Link {
         runtime: &tokio::runtime::Handle,
     ) -> Link {
         let (state, receiver) = watch::channel(LinkState::New);
-        let resolved = Arc::new(Resolved::default());
+        let resolved = Arc::new(PeerAddressCache::default());
         let reconnector = Reconnector {
             shared: Arc::clone(shared),
             peer: peer.clone(),
@@ -127,14 +127,14 @@ struct AnsweringProcess<'a> {
 impl<'a> AnsweringProcess<'a> {
     fn record(shared: &'a Shared, peer: NodeId, process: u64) -> Self {
         // `_ =` discards the map's previous value.
-        shared.answering.send_modify(|all| _ = all.insert(peer, process));
+        shared.process_at_address.send_modify(|all| _ = all.insert(peer, process));
         Self { shared, peer }
     }
 }
 
 impl Drop for AnsweringProcess<'_> {
     fn drop(&mut self) {
-        self.shared.answering.send_modify(|all| _ = all.remove(&self.peer));
+        self.shared.process_at_address.send_modify(|all| _ = all.remove(&self.peer));
     }
 }
 
@@ -142,7 +142,7 @@ impl Drop for AnsweringProcess<'_> {
 struct Reconnector {
     shared: Arc<Shared>,
     peer: Peer,
-    resolved: Arc<Resolved>,
+    resolved: Arc<PeerAddressCache>,
     state: watch::Sender<LinkState>,
     events: broadcast::Sender<PeerEvent>,
 }
@@ -161,7 +161,7 @@ impl Reconnector {
                         AnsweringProcess::record(&self.shared, self.peer.id, process.number);
                     let began = Instant::now();
                     let (caller, driver) = caller::start(self.peer.id, connection);
-                    self.set_state(LinkState::Up(caller, process.newest));
+                    self.set_state(LinkState::Up(caller, process.newest_cluster_version));
                     // The connection is in use until it breaks, or the cluster's version is raised beyond the peer's
                     // release.
                     let reason = tokio::select! {

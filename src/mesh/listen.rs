@@ -144,7 +144,7 @@ async fn serve_connection(
         own_process_number: shared.process_number,
         member_id_of: |name: &str| shared.members.borrow().by_name(name).map(|peer| peer.id),
         is_clone: &|peer, process_number| shared.is_clone(peer, process_number),
-        log: shared.log.borrow().clone(),
+        log: shared.log_members.borrow().clone(),
     };
     // `litefs-py doctor` and health checks only connect and close, so that the peek finds the end of the stream.
     if let Ok(Ok(0)) = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut [0])).await {

@@ -87,8 +87,8 @@ impl Mesh {
             members: watch::Sender::new(Members::default()),
             refusals: LogThrottle::default(),
             process_number: rand::random(),
-            answering: watch::Sender::default(),
-            log: watch::Sender::default(),
+            process_at_address: watch::Sender::default(),
+            log_members: watch::Sender::default(),
             fallback_addresses: watch::Sender::default(),
             arrivals: broadcast::Sender::new(EVENTS_MAX),
             stranger: watch::Sender::default(),
@@ -156,8 +156,7 @@ impl Mesh {
     /// Tells which release of the program a peer runs, as the newest cluster version (the level of features in the Raft
     /// log) that the release supports. The result is `Some(Err(_))` if this node refuses the release as too old, and
     /// `None` if the peer is not connected for any other reason.
-    // RENAME release_of -> newest_version_of
-    pub fn release_of(&self, node: NodeId) -> Option<Result<ClusterVersion, Outdated>> {
+    pub fn newest_version_of(&self, node: NodeId) -> Option<Result<ClusterVersion, Outdated>> {
         match *self.link(node)?.state.borrow() {
             LinkState::Up(_, newest) => Some(Ok(newest)),
             LinkState::Outdated(why) => Some(Err(why)),
@@ -168,7 +167,7 @@ impl Mesh {
     /// Sets what this node's Raft log says about removed members and the cluster's version. Handshakes are checked
     /// against it.
     pub fn set_log_members(&self, log: LogMembers) {
-        self.inner.shared.log.send_if_modified(|known| {
+        self.inner.shared.log_members.send_if_modified(|known| {
             let changed = *known != log;
             *known = log;
             changed
@@ -181,8 +180,7 @@ impl Mesh {
     }
 
     /// Sets the fallback address of one peer, after the peer has announced that it has moved there.
-    // RENAME look_for -> set_fallback_address
-    pub fn look_for(&self, peer: NodeId, address: String) {
+    pub fn set_fallback_address(&self, peer: NodeId, address: String) {
         self.inner.shared.fallback_addresses.send_modify(|addresses| {
             addresses.insert(peer, address);
         });
@@ -267,8 +265,12 @@ impl Mesh {
         request: Bytes,
         timeout: Duration,
     ) -> Result<Bytes, CallError> {
-        if request.len() > Caller::MAX {
-            return Err(CallError::TooLong { node: to, len: request.len(), max: Caller::MAX });
+        if request.len() > Caller::BODY_BYTES_MAX {
+            return Err(CallError::TooLong {
+                node: to,
+                len: request.len(),
+                max: Caller::BODY_BYTES_MAX,
+            });
         }
         let link = self.link(to).ok_or(CallError::UnknownPeer(to))?;
         let mut state = link.state.clone();

@@ -30,11 +30,9 @@ pub struct Shared {
     /// A random number that identifies this process. A machine and its clone have everything else in common.
     pub process_number: u64,
     /// For each peer that this node has connected to, the number of the process that has answered at its address.
-    // RENAME answering -> process_at_address
-    pub answering: watch::Sender<BTreeMap<NodeId, u64>>,
+    pub process_at_address: watch::Sender<BTreeMap<NodeId, u64>>,
     /// What the Raft log says about removed members and the cluster's version.
-    // RENAME log -> log_members
-    pub log: watch::Sender<LogMembers>,
+    pub log_members: watch::Sender<LogMembers>,
     /// Other addresses at which the peers may be, besides those in the Raft log.
     pub fallback_addresses: watch::Sender<BTreeMap<NodeId, String>>,
     /// Announces each peer that has just connected to this node, so that this node connects back without delay.
@@ -50,12 +48,12 @@ impl Shared {
     /// Whether the process with this number, which claims to be `peer`, is a clone. It is if a different process answers
     /// at the peer's address. Raft could not tell the two apart, so both might lead in the same term.
     pub fn is_clone(&self, peer: NodeId, process_number: u64) -> bool {
-        self.answering.borrow().get(&peer).is_some_and(|number| *number != process_number)
+        self.process_at_address.borrow().get(&peer).is_some_and(|number| *number != process_number)
     }
 
     /// Returns as soon as [`Self::is_clone`] holds.
     pub async fn until_clone(&self, peer: NodeId, process_number: u64) {
-        let mut changes = self.answering.subscribe();
+        let mut changes = self.process_at_address.subscribe();
         while !self.is_clone(peer, process_number) {
             // This cannot fail, because `self` has the sender.
             let _ = changes.changed().await;
@@ -64,12 +62,12 @@ impl Shared {
 
     /// Checks that the process's release is recent enough for this cluster.
     pub fn check_release(&self, process: Process) -> Result<(), Outdated> {
-        self.log.borrow().check_release(process.newest)
+        self.log_members.borrow().check_release(process.newest_cluster_version)
     }
 
     /// Returns as soon as [`Self::check_release`] fails.
     pub async fn until_outdated(&self, process: Process) {
-        let mut changes = self.log.subscribe();
+        let mut changes = self.log_members.subscribe();
         while self.check_release(process).is_ok() {
             // This cannot fail, because `self` has the sender.
             let _ = changes.changed().await;

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use crate::framing::frame::Connection;
-use crate::identity::ca::{Ca, CaError, Identity, request_certificate};
+use crate::identity::ca::{Ca, CaError, Identity, new_key_and_request};
 use crate::identity::names;
 use crate::tls::{self, Tls};
 use crate::{MeshError, Purpose};
@@ -53,7 +53,7 @@ impl SharedIdentity {
     }
 
     fn signed_by(ca: &Ca, validity: Duration, origin: Origin) -> Result<Self, CaError> {
-        let (key, request) = request_certificate()?;
+        let (key, request) = new_key_and_request()?;
         let (certificate, _) = ca.sign(NAME, &request, validity)?;
         Ok(Self { ca: ca.certificate_pem().to_owned(), certificate, key, origin })
     }
@@ -91,7 +91,7 @@ impl SharedTls {
 /// Replaces an error about a certificate by one that names its likely cause.
 fn explained(error: io::Error, origin: Origin) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    match (tls::wrong_clock(&error), inner) {
+    match (tls::clock_hint(&error), inner) {
         (Some(why), _) => io::Error::other(why),
         (None, Some(rustls::Error::InvalidCertificate(_))) => io::Error::other(match origin {
             Origin::Seed => "it has another seed",

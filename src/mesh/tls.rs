@@ -163,9 +163,8 @@ pub fn is_signed_by(chain_pem: &str, ca_pem: &str, node: &str, cluster: &str) ->
 }
 
 /// If the dates of a certificate caused the error, replaces it by one that points to the clock.
-// RENAME explained -> with_clock_hint
-pub fn explained(error: std::io::Error) -> std::io::Error {
-    match wrong_clock(&error) {
+pub fn with_clock_hint(error: std::io::Error) -> std::io::Error {
+    match clock_hint(&error) {
         Some(why) => std::io::Error::new(error.kind(), why),
         None => error,
     }
@@ -173,8 +172,7 @@ pub fn explained(error: std::io::Error) -> std::io::Error {
 
 /// Returns an explanation if the handshake failed because of the dates of a certificate, on either side. The other side
 /// reports that with its own alert (RFC 8446, 6.2).
-// RENAME wrong_clock -> clock_hint
-pub fn wrong_clock(error: &std::io::Error) -> Option<&'static str> {
+pub fn clock_hint(error: &std::io::Error) -> Option<&'static str> {
     use rustls::CertificateError as E;
     match error.get_ref()?.downcast_ref::<rustls::Error>()? {
         rustls::Error::InvalidCertificate(

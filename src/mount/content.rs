@@ -46,7 +46,7 @@ impl SharedState {
     ) {
         if let Some((database, FileKind::Wal)) = self.database_file(inode) {
             // This project's client library encodes special kinds of reads in the high bits of the offset.
-            return database.files.read_wal(WalRead::decode(offset, len), data_or_error(reply));
+            return database.storage.read_wal(WalRead::decode(offset, len), data_or_error(reply));
         }
         match self.read_bytes(inode, handle, offset, len) {
             Ok(bytes) => reply.data(&bytes),
@@ -61,7 +61,7 @@ impl SharedState {
     /// for the repair of the page, and then answers.
     fn read_repaired(&self, inode: Option<Inode>, offset: u64, len: u32, reply: Reply) {
         let Some((database, _)) = self.database_file(inode) else { return reply.error(Errno::EIO) };
-        database.files.read_repaired(offset, len, data_or_error(reply));
+        database.storage.read_repaired(offset, len, data_or_error(reply));
     }
 
     /// Reads from any file but the WAL. For a generated file, `self.texts` keeps the text that each handle is reading,
@@ -80,9 +80,9 @@ impl SharedState {
             })),
             Inode::Part { slot, part } => {
                 let database = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
-                match part.file() {
+                match part.stored_kind() {
                     Some(kind) => database
-                        .files
+                        .storage
                         .read(kind, Handle(handle.0), offset, len)
                         .map_err(|e| Errno::from_i32(e.0)),
                     // The `-pos` file, which shows the database's transaction number and checksum.
@@ -139,7 +139,7 @@ impl SharedState {
             owner: origin.owner.map(|owner| Owner(owner.0)),
             pid: &|| process::of_thread(origin.thread),
         };
-        database.files.write(
+        database.storage.write(
             kind,
             Handle(handle.0),
             writer,
@@ -158,7 +158,7 @@ impl SharedState {
             Ok(()) => reply.ok(),
             Err(error) => reply.error(Errno::from_i32(error.0)),
         };
-        database.files.sync(kind, Handle(handle.0), Box::new(answer));
+        database.storage.sync(kind, Handle(handle.0), Box::new(answer));
     }
 
     /// Answers a SETATTR that truncates a file. The module `directories` answers all other changes of attributes.
@@ -175,7 +175,7 @@ impl SharedState {
             return reply.error(Errno::EPERM);
         };
         let shared = self.clone();
-        database.files.truncate(
+        database.storage.truncate(
             kind,
             wanted.handle.map(|handle| Handle(handle.0)),
             size,
@@ -225,6 +225,6 @@ impl SharedState {
         inode: Option<Inode>,
     ) -> Option<(Arc<crate::nodes::table::KnownDatabase>, FileKind)> {
         let Inode::Part { slot, part } = inode? else { return None };
-        Some((self.inodes.by_slot(slot)?, part.file()?))
+        Some((self.inodes.by_slot(slot)?, part.stored_kind()?))
     }
 }

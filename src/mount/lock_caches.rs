@@ -51,8 +51,7 @@ fn key_in(name: &OsStr) -> Option<u64> {
 }
 
 /// Returns the key of the lock cache that a request is about, or `None` if it is about another file.
-// RENAME key_of -> lock_cache_key
-pub(super) fn key_of(request: &Request<'_>) -> Option<u64> {
+pub(super) fn lock_cache_key(request: &Request<'_>) -> Option<u64> {
     let key = match request.operation {
         Operation::Lookup { name } => key_in(name)?,
         _ => request.node.0,

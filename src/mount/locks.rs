@@ -61,12 +61,17 @@ impl SharedState {
             && let Ok(shm_attributes) =
                 self.ownership.part_attributes(&database, Part::Shm, &self.inodes)
         {
-            let cache_file = database.files.lock_cache(request);
+            let cache_file = database.storage.create_lock_cache(request);
             return self.lock_caches.add(cache_file, shm_attributes, fuse_request, reply);
         }
-        match database.files.get_lock(request) {
+        match database.storage.get_lock(request) {
             Some(held) => {
-                reply.locked(held.range.start, held.range.end, type_of(held.kind), held.pid);
+                reply.locked(
+                    held.range.start,
+                    held.range.end,
+                    lock_type_from_kind(held.kind),
+                    held.pid,
+                );
             }
             None => reply.locked(lock.start, lock.end, libc::F_UNLCK, 0),
         }
@@ -83,7 +88,7 @@ impl SharedState {
                     // `mv` cannot lose a commit. This lock shows that the process is SQLite, so that record is dropped.
                     database.copies.take(request.pid);
                 }
-                database.files.set_lock(request, Box::new(|result| reply_with(result, reply)));
+                database.storage.set_lock(request, Box::new(|result| reply_with(result, reply)));
             }
             // This file cannot be locked, so an unlock has nothing to do.
             Err(Errno::ENOLCK) if lock.kind == libc::F_UNLCK => reply.ok(),
@@ -120,12 +125,11 @@ pub(super) fn kind_and_range(lock: &Lock) -> Result<(LockKind, ByteRange), Errno
     if lock.start > lock.end {
         return Err(Errno::EINVAL);
     }
-    Ok((kind_of(lock.kind)?, ByteRange { start: lock.start, end: lock.end }))
+    Ok((lock_kind_from_type(lock.kind)?, ByteRange { start: lock.start, end: lock.end }))
 }
 
 /// Converts the `l_type` of a `struct flock`.
-// RENAME kind_of -> lock_kind_from_type
-pub(super) fn kind_of(kind: i32) -> Result<LockKind, Errno> {
+pub(super) fn lock_kind_from_type(kind: i32) -> Result<LockKind, Errno> {
     match kind {
         libc::F_RDLCK => Ok(LockKind::Shared),
         libc::F_WRLCK => Ok(LockKind::Exclusive),
@@ -135,8 +139,7 @@ pub(super) fn kind_of(kind: i32) -> Result<LockKind, Errno> {
 }
 
 /// Returns the `l_type` of a `struct flock` for this kind of lock.
-// RENAME type_of -> lock_type_from_kind
-pub(super) fn type_of(kind: LockKind) -> i32 {
+pub(super) fn lock_type_from_kind(kind: LockKind) -> i32 {
     match kind {
         LockKind::Shared => libc::F_RDLCK,
         LockKind::Exclusive => libc::F_WRLCK,

@@ -34,8 +34,7 @@ use litefs_py_base::{DatabaseName, NameError};
 use litefs_py_fuse::{Errno, FileAttr, Reply, Request};
 
 /// Returns the errno for an invalid name.
-// RENAME refusal -> errno_for_bad_name
-pub(super) fn refusal(why: &BadName) -> Errno {
+pub(super) fn errno_for_bad_name(why: &BadName) -> Errno {
     match why {
         BadName::Name(NameError::TooLong(_)) => Errno::ENAMETOOLONG,
         BadName::Encoding => Errno::EINVAL,
@@ -62,7 +61,7 @@ impl SharedState {
             }
             Err(why @ BadName::Name(NameError::TooLong(_))) => {
                 self.refusals.log("a name that is too long", &name, &why);
-                Err(refusal(&why))
+                Err(errno_for_bad_name(&why))
             }
             Err(_) => Err(Errno::ENOENT),
         };
@@ -106,11 +105,11 @@ impl SharedState {
     /// of CREATE. To share the file's pages, the daemon has to open it through its own mount before it answers. That
     /// would deadlock during a CREATE, for which the kernel keeps the directory locked.
     fn is_visible(&self, database: &KnownDatabase, part: Part) -> bool {
-        match part.file() {
+        match part.stored_kind() {
             Some(kind) => {
                 part == Part::Database
                     || (part == Part::Shm && !self.passthrough())
-                    || database.files.exists(kind)
+                    || database.storage.exists(kind)
             }
             // The `-pos` file is generated.
             None => true,
@@ -122,7 +121,9 @@ impl SharedState {
     pub(super) fn unlink(&self, request: &Request<'_>, name: &OsStr, reply: Reply) {
         let thread = request.thread;
         let stored_file = match names::parse(name) {
-            Ok(Name::File(database_name, part)) => part.file().map(|kind| (database_name, kind)),
+            Ok(Name::File(database_name, part)) => {
+                part.stored_kind().map(|kind| (database_name, kind))
+            }
             _ => None,
         };
         let Some((database_name, kind)) = stored_file else {
@@ -130,7 +131,7 @@ impl SharedState {
             return reply.error(Errno::EPERM);
         };
         let Some(database) =
-            self.inodes.find(&database_name).filter(|database| database.files.exists(kind))
+            self.inodes.find(&database_name).filter(|database| database.storage.exists(kind))
         else {
             // The kernel had found the name. If it is gone when the request is resent after a restart, the previous
             // daemon removed it and was killed before it answered. SQLite would take ENOENT for a failed COMMIT
@@ -144,7 +145,7 @@ impl SharedState {
             reply_with(result, reply);
             drop(name_change);
         };
-        database.files.unlink_file(kind, process::of_thread(thread), Box::new(answer));
+        database.storage.unlink_file(kind, process::of_thread(thread), Box::new(answer));
     }
 }
 
@@ -155,7 +156,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// count as one.
 fn unproven_process(database: &KnownDatabase, thread: u32) -> Option<u32> {
     let process_of = |thread| process_and_parent(thread).map(|(process, _)| process);
-    let mut unproven = database.files.unproven_processes().into_iter();
+    let mut unproven = database.storage.unproven_processes().into_iter();
     unproven.find(|process| *process == thread || process_of(*process) == process_of(thread))
 }
 
@@ -163,7 +164,7 @@ fn unproven_process(database: &KnownDatabase, thread: u32) -> Option<u32> {
 /// The file need not exist.
 pub(super) fn note_lookup(database: &KnownDatabase, thread: u32) {
     if let Some(process) = unproven_process(database, thread) {
-        database.files.prove_reach(process);
+        database.storage.note_directory_lookup(process);
     }
 }
 
@@ -191,7 +192,7 @@ impl SharedState {
         };
         let is_single_threaded = Stat::read(process).is_some_and(|stat| stat.num_threads == 1);
         let shared = Arc::clone(self);
-        database.files.await_proof(
+        database.storage.await_directory_lookup(
             process,
             if is_single_threaded { Duration::ZERO } else { LOOKUP_TIMEOUT },
             Box::new(move |proven| match proven {

@@ -60,7 +60,7 @@ impl SharedState {
         // Any program that opens the main file may be about to copy it. So the file first has to show the commits that
         // are only in the WAL, as a closed database on a local disk would.
         let shared = Arc::clone(self);
-        database.files.complete_main_file(Box::new(move |completed| match completed {
+        database.storage.complete_main_file(Box::new(move |completed| match completed {
             Ok(()) => shared.answer_open(thread, inode, write, reply),
             Err(error) => reply.error(Errno::from_i32(error.0)),
         }));
@@ -90,10 +90,10 @@ impl SharedState {
             }
             Inode::Part { slot, part } => {
                 let database = self.current_database(slot)?;
-                let Some(kind) = part.file() else { return self.open_generated(write) };
+                let Some(kind) = part.stored_kind() else { return self.open_generated(write) };
                 // A journal may have been removed since the lookup. After ESTALE the kernel looks it up again, and may
                 // create it.
-                if !database.files.exists(kind) {
+                if !database.storage.exists(kind) {
                     return Err(Errno::ESTALE);
                 }
                 let handle = self.open_file(&database, kind, write)?;
@@ -101,7 +101,7 @@ impl SharedState {
                 // that the removal can be refused if the copy lacks a commit.
                 if !write {
                     let process = process::of_thread(thread);
-                    database.copies.note_open(process, (kind, handle), &*database.files);
+                    database.copies.note_open(process, (kind, handle), &*database.storage);
                 }
                 Ok((handle, open_flags(part)))
             }
@@ -128,7 +128,7 @@ impl SharedState {
     ) -> Result<FileHandle, Errno> {
         let handle = self.next_handle();
         database
-            .files
+            .storage
             .open(kind, Handle(handle.0), Access::writing_if(write))
             .map_err(|e| Errno::from_i32(e.0))?;
         Ok(handle)
@@ -150,9 +150,9 @@ impl SharedState {
             database.shm.set_daemon_handle(handle);
             return reply.opened(&Opened::new(handle, OWN_SHM));
         }
-        if !database.files.exists(FileKind::Shm)
+        if !database.storage.exists(FileKind::Shm)
             && let Err(error) =
-                database.files.create_file(FileKind::Shm, process::of_thread(thread))
+                database.storage.create_file(FileKind::Shm, process::of_thread(thread))
         {
             return reply.error(Errno::from_i32(error.0));
         }
@@ -172,7 +172,7 @@ impl SharedState {
 
     /// Answers the OPEN of a `-shm` file with a backing file for passthrough.
     fn pass_shm_through(&self, database: &KnownDatabase, write: bool, reply: Reply) {
-        if !database.files.exists(FileKind::Shm) {
+        if !database.storage.exists(FileKind::Shm) {
             return reply.error(Errno::ESTALE);
         }
         match self.open_backed_shm(database, write, |file| reply.open_backing(file)) {
@@ -191,10 +191,10 @@ impl SharedState {
         write: bool,
         register: impl FnOnce(&File) -> io::Result<BackingId>,
     ) -> Result<(FileHandle, Arc<BackingId>), Errno> {
-        let backing = database.shm.acquire_backing(database.files.as_ref(), register)?;
+        let backing = database.shm.acquire_backing(database.storage.as_ref(), register)?;
         let opened = self.open_file(database, FileKind::Shm, write);
         if opened.is_err() {
-            database.shm.release_backing(database.files.as_ref());
+            database.shm.release_backing(database.storage.as_ref());
         }
         Ok((opened?, backing))
     }
@@ -253,10 +253,10 @@ impl SharedState {
             Ok(Name::Special(_)) => return Err(Errno::EACCES),
             Err(why) => {
                 self.refusals.log("create", &name, &why);
-                return Err(lookup::refusal(&why));
+                return Err(lookup::errno_for_bad_name(&why));
             }
         };
-        let Some(kind) = part.file() else { return Err(Errno::EACCES) };
+        let Some(kind) = part.stored_kind() else { return Err(Errno::EACCES) };
         let Some(database) = self.inodes.find(&database_name) else {
             let why = "it belongs to a database that does not exist; create the database first";
             self.refusals.log("create beside no database", &name, &why);
@@ -264,7 +264,7 @@ impl SharedState {
         };
         // Behind the `-shm` name is the daemon's own wal-index, which the daemon keeps even while programs see no such
         // file. A program other than SQLite, such as `cp`, would overwrite it.
-        if part == Part::Shm && !database.files.exists(kind) && !is_like_sqlite(flags) {
+        if part == Part::Shm && !database.storage.exists(kind) && !is_like_sqlite(flags) {
             let why = "only SQLite writes the files beside a database that is open; close the database first";
             self.refusals.log("create", &name, &why);
             return Err(Errno::EPERM);
@@ -277,11 +277,11 @@ impl SharedState {
         // `O_EXCL` is ignored for a request that the kernel resends after a restart, because the previous daemon may
         // have created the file before it was killed. Nobody else can have: a journal exists only on this node, and the
         // kernel has kept the directory locked since it found the name free.
-        if flags.is_exclusive() && database.files.exists(kind) && !request.is_resent() {
+        if flags.is_exclusive() && database.storage.exists(kind) && !request.is_resent() {
             return Err(Errno::EEXIST);
         }
         let pid = process::of_thread(request.thread);
-        database.files.create_file(kind, pid).map_err(|e| Errno::from_i32(e.0))?;
+        database.storage.create_file(kind, pid).map_err(|e| Errno::from_i32(e.0))?;
         Ok(Created { database, part, kind })
     }
 
@@ -298,7 +298,7 @@ impl SharedState {
             && !database.shm.is_daemon_handle(handle)
         {
             database.copies.note_close(handle);
-            database.files.flush(kind, Handle(handle.0), Owner(owner.0));
+            database.storage.flush(kind, Handle(handle.0), Owner(owner.0));
         }
         reply.ok();
     }
@@ -315,9 +315,9 @@ impl SharedState {
             Some((database, _)) if database.shm.is_daemon_handle(handle) => {}
             Some((database, kind)) => {
                 let owner = owner.map(|owner| Owner(owner.0));
-                let was_open = database.files.release(kind, Handle(handle.0), owner);
+                let was_open = database.storage.release(kind, Handle(handle.0), owner);
                 if was_open && kind == FileKind::Shm {
-                    database.shm.release_backing(database.files.as_ref());
+                    database.shm.release_backing(database.storage.as_ref());
                 }
             }
             // For a generated file, drop the text that the handle was reading.

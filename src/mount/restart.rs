@@ -74,8 +74,11 @@ impl InheritedMount {
 
     /// Attaches the databases, so that their changes invalidate the kernel's cache. Requests still wait until
     /// [`PausedMount::serve`].
-    // RENAME connect -> attach_databases
-    pub fn connect(self, config: MountConfig, databases: Arc<dyn Databases>) -> PausedMount {
+    pub fn attach_databases(
+        self,
+        config: MountConfig,
+        databases: Arc<dyn Databases>,
+    ) -> PausedMount {
         let shared = SharedState::new(&config, databases);
         // Only a mount with passthrough is ever left to the next daemon.
         shared.set_shm_sharing(ShmSharing::Passthrough);
@@ -139,8 +142,7 @@ impl Mount {
     }
 
     /// Stops serving without unmounting, so that the next daemon can resume the mount. It blocks.
-    // RENAME leave -> stop_serving
-    pub fn leave(mut self) {
+    pub fn stop_serving(mut self) {
         let Some(session) = self.session.take() else { return };
         self.connection.leave();
         // The generated file `.lag` always exists, and its attributes are never cached, so each `stat` causes a request.

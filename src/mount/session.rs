@@ -156,7 +156,7 @@ impl Mount {
         let await_workers = move || {
             match workers.join() {
                 // The mount lives on, so its end is not reported.
-                Ok(()) if thread_connection.is_left() => {
+                Ok(()) if thread_connection.is_handed_over() => {
                     return tracing::info!(path = ?mount_point, "the mount is left to the next daemon");
                 }
                 Ok(()) => tracing::info!(path = ?mount_point, "the mount has ended"),

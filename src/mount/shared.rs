@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 
 use super::content::WriteOrigin;
 use super::listings::Listings;
-use super::lock_caches::{LockCacheOffers, key_of};
+use super::lock_caches::{LockCacheOffers, lock_cache_key};
 use super::refusals::RefusalLog;
 use super::session::MountConfig;
-use crate::nodes::attributes::Ownership;
+use crate::nodes::attributes::DefaultAttributes;
 use crate::nodes::inodes::Inode;
 use crate::nodes::special::GeneratedTexts;
 use crate::nodes::table::InodeTable;
@@ -43,7 +43,7 @@ pub(super) struct SharedState {
     /// The databases whose inodes the kernel may hold.
     pub(super) inodes: InodeTable,
     /// The owner and the mode from the settings.
-    pub(super) ownership: Ownership,
+    pub(super) ownership: DefaultAttributes,
     /// The attributes of the root directory as they were last read.
     pub(super) root_attributes: Mutex<FileAttr>,
     /// The text that each open handle of a generated file is reading.
@@ -67,7 +67,7 @@ pub(super) struct SharedState {
 
 impl SharedState {
     pub(super) fn new(config: &MountConfig, databases: Arc<dyn Databases>) -> Arc<Self> {
-        let ownership = Ownership {
+        let ownership = DefaultAttributes {
             owner: config.owner,
             group: config.group,
             mode: config.mode & 0o666,
@@ -127,7 +127,7 @@ impl SharedState {
         request: &Request<'_>,
         reply: Reply,
     ) {
-        if let Some(lock_cache_key) = key_of(request) {
+        if let Some(lock_cache_key) = lock_cache_key(request) {
             return self.lock_caches.answer(lock_cache_key, request, reply);
         }
         let thread = request.thread;

@@ -32,7 +32,7 @@ impl MountWatch {
 
     /// The number of the request that is waiting for a worker, if one is. If it stays the same, the workers are stuck.
     pub fn waiting_request(&self) -> Option<u64> {
-        self.connection.upgrade()?.waiting_request()
+        self.connection.upgrade()?.probe_progress()
     }
 
     /// Waits until the mount is no longer at its path. After `umount --lazy`, the connection lives on while a file is

@@ -39,7 +39,7 @@ impl ApprovalStore {
                 "no quorum confirms the approvals; are the nodes up?".into(),
             )
         })?;
-        self.context.peers.require(METADATA_IN_LOG, "an added application").await?;
+        self.context.peers.require_version(METADATA_IN_LOG, "an added application").await?;
         self.copy().await
     }
 
@@ -49,7 +49,7 @@ impl ApprovalStore {
         name: String,
         revision: u64,
     ) -> Result<Approvals, ApplicationError> {
-        self.context.peers.require(METADATA_IN_LOG, "an added application").await?;
+        self.context.peers.require_version(METADATA_IN_LOG, "an added application").await?;
         let changed = format!("{name} was changed elsewhere at the same time; try again");
         let approval = Approval { revision: revision.saturating_add(1), definition: None };
         let change = Change::Approve { name, approval };

@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::parts::NodeContext;
 use crate::runtime_config::RuntimeConfig;
 use litefs_py_base::{ClusterVersion, NodeId, durable};
-use litefs_py_config::{ChangeError, Receiver, flat, is_shared, live_keys, patch_of};
+use litefs_py_config::{ChangeError, Receiver, flatten_settings, is_shared, live_keys, patch_of};
 use litefs_py_logic::cluster::Change;
 use litefs_py_members::ChangeFailure;
 use litefs_py_mesh::{Call, calls};
@@ -96,8 +96,11 @@ impl ClusterSettings {
         // the change as invalid, and never try it again. So all nodes have to be upgraded first.
         if values.contains_key("notify") && new_config.notify.iter().any(Receiver::needs_version_6)
         {
-            let required =
-                self.context.peers.require(ClusterVersion::V6, "this kind of receiver").await;
+            let required = self
+                .context
+                .peers
+                .require_version(ClusterVersion::V6, "this kind of receiver")
+                .await;
             required.map_err(ChangeError::UpgradeUnfinished)?;
         }
 
@@ -200,7 +203,7 @@ impl ClusterSettings {
 
 /// Returns the shared settings that a patch changes, as JSON by their dotted keys, such as `backup.targets`.
 fn shared_values(patch: &Value) -> BTreeMap<String, String> {
-    let patched = flat(patch);
+    let patched = flatten_settings(patch);
     let patched_value = |key: &str| {
         // A patch can give a whole section as null, which resets each key in it.
         let section = key.split_once('.').and_then(|(section, _)| patched.get(section));

@@ -39,7 +39,7 @@ impl LeaderMetadata {
     }
 
     pub async fn claims(&self) -> Result<BackupClaims, LeaderMetadataError> {
-        self.context.peers.require(METADATA_IN_LOG, "the backup").await?;
+        self.context.peers.require_version(METADATA_IN_LOG, "the backup").await?;
         Ok(BackupClaims::clone(self.context.raft.state().claims()))
     }
 
@@ -55,12 +55,12 @@ impl LeaderMetadata {
         if merged == *present {
             return Ok(());
         }
-        self.store(term, Change::Claims(claims)).await
+        self.store(term, Change::AddBackupClaims(claims)).await
     }
 
     /// The id of the last event that this webhook is known to have acknowledged.
     pub async fn cursor(&self, url: &str) -> Result<Option<u64>, LeaderMetadataError> {
-        self.context.peers.require(METADATA_IN_LOG, "a webhook").await?;
+        self.context.peers.require_version(METADATA_IN_LOG, "a webhook").await?;
         Ok(self.context.raft.state().cursors().get(url).copied())
     }
 

@@ -67,7 +67,7 @@ use signals::StopSignals;
 
 use litefs_py_config::{Config, LogLevel};
 pub use litefs_py_events::messages::read_url;
-pub use litefs_py_litefs::run_guard as run_litefs_guard;
+pub use litefs_py_litefs::run_watchdog as run_litefs_guard;
 pub use litefs_py_members::{founding_file_path as founding_file, known_members};
 pub use litefs_py_mount::{
     MountPointState, Protection, aside_directory_of, clear_litefs, clear_mount, end_by_force,

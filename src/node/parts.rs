@@ -20,7 +20,7 @@ use litefs_py_blocks::Blocks;
 use litefs_py_commit::{AllDatabases, Arbiter};
 use litefs_py_config::Config;
 use litefs_py_litefs::Litefs;
-use litefs_py_members::{LateFiles, LeaderTracker, MembershipManager, NodeGroup, Peers};
+use litefs_py_members::{FilesCell, LeaderTracker, MembershipManager, NodeGroup, Peers};
 use litefs_py_mesh::Listening;
 use litefs_py_mount::PausedMount;
 use litefs_py_raft::RaftNode;
@@ -54,7 +54,7 @@ pub struct NodeContext {
     /// The content of large files.
     pub blocks: Arc<Blocks>,
     /// The ordinary files of the mount. They are set once the embedded engine has mounted.
-    pub files: LateFiles,
+    pub files: FilesCell,
     /// The background tasks, which are cancelled when the node stops.
     pub tasks: Tasks,
 }

@@ -11,7 +11,7 @@ use super::data_directory::DataDirectory;
 use litefs_py_base::{DatabaseName, NodeId, Position, approvals};
 use litefs_py_config::Config;
 use litefs_py_logic::cluster::{BackupClaims, Imported};
-use litefs_py_raft::found_group;
+use litefs_py_raft::create_group;
 use litefs_py_store::move_into_slot;
 
 /// A restored database with which the new cluster begins.
@@ -56,5 +56,11 @@ pub fn found_with(
         let slot = directory.part("dbs").join(slot.to_string());
         move_into_slot(&database.file, &slot, record).map_err(io_error("fill", &slot))?;
     }
-    Ok(found_group(&directory.part("raft"), me, &configured_members(config), &[me].into(), &state)?)
+    Ok(create_group(
+        &directory.part("raft"),
+        me,
+        &configured_members(config),
+        &[me].into(),
+        &state,
+    )?)
 }

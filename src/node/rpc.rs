@@ -177,7 +177,9 @@ pub fn handlers(parts: &Parts, writes: Service, services: Services) -> Handlers 
         // Byte streams: Raft's large transfers, LiteFS's replication, the connections that are forwarded to an
         // application, and the content of large files.
         bulk: raft.bulk(),
-        litefs: litefs.as_ref().map_or_else(|| Arc::new(NoStreams) as _, |litefs| litefs.streams()),
+        litefs: litefs
+            .as_ref()
+            .map_or_else(|| Arc::new(NoStreams) as _, |litefs| litefs.tunnel_handler()),
         application: Arc::clone(&services.applications) as _,
         blocks: parts.context.blocks.handler(),
         joins: Arc::new(Joins(Arc::clone(&membership))),

@@ -61,7 +61,7 @@ impl RuntimeConfig {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Overlay::default(),
             Err(error) => return Err(error.to_string()),
         };
-        let config = overlay.over(file).map_err(|error| error.to_string())?;
+        let config = overlay.apply_to(file).map_err(|error| error.to_string())?;
         Ok(Current { overlay, config })
     }
 

@@ -135,7 +135,7 @@ impl Scrubber {
 
     /// Replaces the damaged pages that applications' reads find. Runs until the node stops.
     pub async fn repair_on_reads(self) {
-        let corrupt_pages = &self.context.databases.shared().corrupt;
+        let corrupt_pages = &self.context.databases.shared().corrupt_pages;
         loop {
             let page = corrupt_pages.next().await;
             let (name, incarnation, pgno) = &page;
@@ -174,7 +174,7 @@ impl Scrubber {
         incarnation: Incarnation,
         pgno: u32,
     ) -> Result<String, RepairError> {
-        let known = self.context.peers.known();
+        let known = self.context.peers.member_list();
         let mut failures = Vec::new();
         for node in self.context.peers.others() {
             let wanted = PageRequest { name: name.clone(), incarnation, pgno };

@@ -94,7 +94,7 @@ async fn follow_log(
     upgrade.until_version(METADATA_IN_LOG).await;
     // After a crash, the state may be older than what this machine has.
     let index = raft.catch_up().await;
-    let mut changes = raft.changes();
+    let mut changes = raft.metadata_changes();
     let mut followed = None;
     let mut job = Job::new("storing the cluster's settings and approvals", RETRY_DELAY);
     loop {

@@ -29,7 +29,11 @@ pub fn compaction(config: &Config) -> Compaction {
     let disk = rustix::fs::statvfs(&config.data_dir).ok().filter(|disk| disk.f_blocks > 0);
     let disk_bytes = disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
     let after = config.raft.log_purge_bytes.min(disk_bytes / 32);
-    Compaction { after, keep: after / 4, most: after.saturating_mul(8).min(disk_bytes / 16) }
+    Compaction {
+        trigger_bytes: after,
+        keep_bytes: after / 4,
+        keep_bytes_max: after.saturating_mul(8).min(disk_bytes / 16),
+    }
 }
 
 /// Builds Raft's configuration. `founded` says that the cluster is known to exist already. If Raft fails, it sends the
@@ -46,11 +50,11 @@ pub fn raft_config(
         heartbeat: config.raft.heartbeat,
         election: (config.raft.election_timeout_min, config.raft.election_timeout_max),
         compaction: compaction(config),
-        bootstrap: config.bootstrap.then(|| roster.now().as_members()),
-        founded,
+        bootstrap: config.bootstrap.then(|| roster.current().as_members()),
+        was_founded: founded,
         peers: roster.other_voters(me),
-        waits: true,
-        newcomer: directory.is_newcomer(),
+        defers_campaigning: true,
+        has_new_id: directory.is_newcomer(),
         check_room: super::witness::check_room(directory.path()),
         on_fatal: Arc::new(move |why| {
             tracing::error!(

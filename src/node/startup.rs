@@ -98,7 +98,7 @@ pub(super) async fn start(
     let raft = Arc::new(
         RaftNode::start(raft_config, mesh.clone(), recorder.clone(), Arc::clone(staged)).await?,
     );
-    group.follow(Arc::clone(&raft), &tasks);
+    group.connect_raft(Arc::clone(&raft), &tasks);
     let litefs = litefs::build(config, &directory, mesh, &raft)?;
 
     let arbiter = Arc::clone(&write_service.arbiter);
@@ -179,7 +179,7 @@ fn build_write_path(
         links: Arc::new(mesh.clone()),
     };
     let names = Arc::clone(roster);
-    let name_of = move |id| names.now().members.get(&id).map(|member| member.name.clone());
+    let name_of = move |id| names.current().members.get(&id).map(|member| member.name.clone());
     let (databases, blocks) = wiring.build(store, recovered.databases, name_of);
     Ok(WritePath { staged, group, databases, blocks })
 }
@@ -217,7 +217,7 @@ fn create_context(
     // Fail if the cluster uses the other engine.
     membership.enforce_engine()?;
     // Replace an expired certificate by an interim one.
-    membership.bridge_expiry();
+    membership.update_interim_certificate();
     // Give the mesh the facts that nodes exchange when they connect.
     members::tell_mesh(&membership);
     tasks.spawn(members::follow_members(Arc::clone(&membership), Arc::clone(&arbiter)));
@@ -273,7 +273,7 @@ fn resume(
         fd_store::end_inherited_mount(&config.mount.path, &error);
         return Err(error.into());
     }
-    Ok(Some(inherited.connect(mount_config, Arc::clone(databases) as _)))
+    Ok(Some(inherited.attach_databases(mount_config, Arc::clone(databases) as _)))
 }
 
 /// Starts the background tasks that every node has. `is_resuming` says that a mount was inherited.
@@ -293,7 +293,7 @@ fn spawn_tasks(
     tasks.spawn(shared().follow_engine());
     tasks.spawn(members::listen_for_removal(shared()));
     // This lets Raft campaign, once it is clear that the data directory is no old copy.
-    tasks.spawn(shared().begin_or_fail(is_resuming, failure.clone()));
+    tasks.spawn(shared().allow_raft_or_fail(is_resuming, failure.clone()));
     // These keep the write locks, the history of leaders, the members and the certificate up to date.
     tasks.spawn(Arc::clone(arbiter).run());
     tasks.spawn(Arc::clone(leaders).follow());

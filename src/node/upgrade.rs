@@ -90,7 +90,7 @@ impl Upgrade {
 
     /// Returns when this node has applied the entry that gives the cluster this version, or a later one.
     pub async fn until_version(&self, version: ClusterVersion) {
-        let mut changes = self.context.raft.changes();
+        let mut changes = self.context.raft.metadata_changes();
         if changes.wait_for(|()| self.context.raft.cluster_version() >= version).await.is_err() {
             // Raft has stopped, and the node is about to end.
             std::future::pending::<()>().await;
@@ -151,7 +151,7 @@ impl Upgrade {
     async fn raise(&self, own_leadership: Leadership) -> Result<(), RaiseError> {
         let Some(imported) = self.prepare(own_leadership).await? else { return Ok(()) };
         let version = ClusterVersion::NEWEST;
-        let change = Change::Raise { version, imported: Box::new(imported) };
+        let change = Change::RaiseVersion { version, imported: Box::new(imported) };
         self.context.raft.submit_change(own_leadership.term, change).await?;
         let mut leadership = self.context.raft.leadership();
         tokio::select! {

@@ -44,7 +44,7 @@ pub fn open_store(
 ) -> Result<(Store, RecoveredDatabases), StoreError> {
     let now = SystemTime::now();
     if has_inherited_mount {
-        match Store::start(data_dir, now, store::Start::Resume) {
+        match Store::start(data_dir, now, store::Start::MountKept) {
             Ok(opened) => return Ok(opened),
             Err(why) => end_mount(&why),
         }
@@ -53,7 +53,7 @@ pub fn open_store(
     // if there are any, the machine has kept running. The databases' files then still have what was written but not
     // synced, and `Remount` keeps that.
     let has_kept_running = !find_counters(socket).is_empty();
-    let start = if has_kept_running { store::Start::Remount } else { store::Start::Afresh };
+    let start = if has_kept_running { store::Start::MountEnded } else { store::Start::Afresh };
     Store::start(data_dir, now, start)
 }
 

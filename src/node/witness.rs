@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::parts::NodeContext;
 use litefs_py_base::engine::WitnessStatus;
 use litefs_py_files::content_reserve_bytes;
-use litefs_py_members::{LateFiles, Peers};
+use litefs_py_members::{FilesCell, Peers};
 use litefs_py_raft::{CheckRoom, RaftNode, WitnessReport};
 
 /// Starts the task that borrows and returns the vote.
@@ -41,7 +41,7 @@ pub fn check_room(data_dir: &Path) -> CheckRoom {
 
 /// Makes sure that blocks of large files which were sent during the loan are sent again before they are committed,
 /// because they may be on this node only. Returns whether that has succeeded.
-async fn share(files: &LateFiles) -> bool {
+async fn share(files: &FilesCell) -> bool {
     match files.get() {
         Some(files) => files.retention.outdate_sent_blocks().await.is_ok(),
         None => true,
@@ -52,7 +52,7 @@ async fn share(files: &LateFiles) -> bool {
 /// reports.
 pub fn status(raft: &RaftNode, peers: &Peers) -> Option<WitnessStatus> {
     let WitnessReport { address, votes, is_reachable, holder, problem, warning } =
-        raft.witness()?;
+        raft.witness_report()?;
     let works_alone = raft.works_alone();
     Some(WitnessStatus {
         address,

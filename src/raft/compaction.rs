@@ -23,7 +23,7 @@ use crate::RaftError;
 use crate::blocking::blocking;
 use crate::config::Compaction;
 use crate::group::status;
-use crate::history::History;
+use crate::history::ForkDetector;
 use crate::log::Log;
 use crate::log::staged::StagedFiles;
 use crate::state_machine::{Raft, SharedMachine};
@@ -41,7 +41,7 @@ pub struct Compactor {
     pub raft: Raft,
     pub log: Log,
     /// Keeps checksums of purged entries, by which nodes notice that their logs contradict each other.
-    pub history: Arc<History>,
+    pub history: Arc<ForkDetector>,
     pub machine: Arc<SharedMachine>,
     pub pins: Arc<Pins>,
     pub staged: Arc<dyn StagedFiles>,
@@ -74,7 +74,7 @@ impl Compactor {
         triggered.map_err(|error| failed(&error))?;
         // This takes as long as the databases need to become durable; if that fails, openraft
         // stops.
-        let mut first_not_durable = self.log.state_durable();
+        let mut first_not_durable = self.log.watch_first_unsaved_index();
         tokio::select! {
             reached = first_not_durable.wait_for(|index| *index > applied) => {
                 reached.map_err(|error| failed(&error))?;
@@ -88,7 +88,8 @@ impl Compactor {
         });
         timeout(NOTE_TIMEOUT, noted).await.map_err(|_| RaftError::Timeout(NOTE_TIMEOUT))??;
         // The newest `keep_bytes` of entries always stay.
-        let goal = self.log.purgeable(self.bounds().keep).map(|index| index.min(applied));
+        let goal =
+            self.log.purge_index_to_keep(self.bounds().keep_bytes).map(|index| index.min(applied));
         *self.purge_goal.lock() = goal;
         self.purge().await
     }
@@ -97,8 +98,11 @@ impl Compactor {
     fn purge_index(&self, goal: u64) -> u64 {
         // Entries stay for other nodes only up to `keep_bytes_max`. The entry that crosses the limit stays too (hence the
         // 1), so that one large transaction does not force a slow node to take a snapshot.
-        let last_beyond_limit =
-            self.log.purgeable(self.bounds().most).unwrap_or(0).saturating_sub(1);
+        let last_beyond_limit = self
+            .log
+            .purge_index_to_keep(self.bounds().keep_bytes_max)
+            .unwrap_or(0)
+            .saturating_sub(1);
         goal.min(self.last_unneeded().max(last_beyond_limit))
     }
 
@@ -151,9 +155,9 @@ impl Compactor {
     /// Whether the entries that were applied since the state was made durable are too many, or too large.
     fn has_grown(&self) -> bool {
         let end = self.machine.current_state().applied.map_or(0, |id| id.index + 1);
-        let start = *self.log.state_durable().borrow();
+        let start = *self.log.watch_first_unsaved_index().borrow();
         end.saturating_sub(start) > ENTRIES_MAX
-            || self.log.bytes_in(start..end) >= self.bounds().after
+            || self.log.bytes_in(start..end) >= self.bounds().trigger_bytes
     }
 
     /// The last index that no other node needs from this one. The witness of a two-node cluster stores no log, and
@@ -165,7 +169,7 @@ impl Compactor {
         let nodes = metrics.replication.iter().flatten().filter(|(id, _)| Some(**id) != witness);
         let matched = nodes.map(|(_, matched)| matched);
         let slowest = matched.map(|matched| matched.as_ref().map_or(0, |id| id.index)).min();
-        slowest.unwrap_or(u64::MAX).min(self.pins.purgeable())
+        slowest.unwrap_or(u64::MAX).min(self.pins.last_unpinned())
     }
 }
 
@@ -178,7 +182,7 @@ pub async fn compact_by_size(
 ) {
     // The previous process may have made the state durable without being able to purge. Its purge goal is lost, so a log
     // that is large at the start is compacted once.
-    let mut is_oversized = compactor.log.bytes() >= compactor.bounds().after;
+    let mut is_oversized = compactor.log.bytes() >= compactor.bounds().trigger_bytes;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let done = if std::mem::take(&mut is_oversized) || compactor.has_grown() {
@@ -231,8 +235,7 @@ impl Pins {
     }
 
     /// The last index that no pin keeps.
-    // RENAME purgeable -> last_unpinned
-    pub fn purgeable(&self) -> u64 {
+    pub fn last_unpinned(&self) -> u64 {
         self.0.lock().after.values().copied().min().unwrap_or(u64::MAX)
     }
 }

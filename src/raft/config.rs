@@ -39,14 +39,11 @@ pub struct RaftConfig {
     /// none, it takes part at once.
     pub peers: Vec<NodeId>,
     /// Whether the id of this node was never used before. Then it cannot have lost a log, and takes part at once.
-    // RENAME newcomer -> has_new_id
-    pub newcomer: bool,
+    pub has_new_id: bool,
     /// Whether the cluster was created before. Then this node never founds another one, whatever the others say.
-    // RENAME founded -> was_founded
-    pub founded: bool,
+    pub was_founded: bool,
     /// Whether the node neither founds a group nor campaigns before [`super::RaftNode::begin`] is called.
-    // RENAME waits -> defers_campaigning
-    pub waits: bool,
+    pub defers_campaigning: bool,
     /// The interval of the leader's heartbeats.
     pub heartbeat: Duration,
     /// The election timeout is a random time between these two.
@@ -65,19 +62,16 @@ pub struct RaftConfig {
 #[derive(Debug, Clone, Copy)]
 pub struct Compaction {
     /// When the log has grown by this much, the state is made durable and the log is purged.
-    // RENAME after -> trigger_bytes
-    pub after: u64,
+    pub trigger_bytes: u64,
     /// The newest entries stay, up to this size, for nodes that were away for a moment.
-    // RENAME keep -> keep_bytes
-    pub keep: u64,
+    pub keep_bytes: u64,
     /// More entries stay, up to this size, while a node lags further behind or receives a snapshot.
-    // RENAME most -> keep_bytes_max
-    pub most: u64,
+    pub keep_bytes_max: u64,
 }
 
 impl Default for Compaction {
     fn default() -> Self {
-        Self { after: 64 << 20, keep: 16 << 20, most: 512 << 20 }
+        Self { trigger_bytes: 64 << 20, keep_bytes: 16 << 20, keep_bytes_max: 512 << 20 }
     }
 }
 
@@ -89,9 +83,9 @@ impl RaftConfig {
             directory: directory.into(),
             bootstrap: None,
             peers: Vec::new(),
-            newcomer: false,
-            founded: false,
-            waits: false,
+            has_new_id: false,
+            was_founded: false,
+            defers_campaigning: false,
             heartbeat: Duration::from_millis(50),
             election: (Duration::from_millis(150), Duration::from_millis(300)),
             log: LogConfig::default(),

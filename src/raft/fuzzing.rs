@@ -45,7 +45,7 @@ pub fn wire(bytes: &[u8]) {
             for entry in
                 round_trip::<WireAppend>(bytes).into_iter().flat_map(|append| append.entries)
             {
-                if let Ok(ours) = entry.clone().into_entry() {
+                if let Ok(ours) = entry.clone().into_openraft() {
                     assert_eq!(WireEntry::from_openraft(&ours).id, entry.id);
                 }
             }

@@ -66,8 +66,8 @@ pub use log::staged::{NoStagedFiles, StagedDirectory, StagedFiles, StagedName, s
 pub use membership::Membership;
 pub use network::server::RaftHandlers;
 pub use node::RaftNode;
-pub use offline::{Survivor, force_new_cluster, found_group, has_log, inspect_survivor};
-pub use replica::{Applied, Content, IncomingDatabase, Offered, Pages, Replica};
+pub use offline::{Survivor, create_group, force_new_cluster, has_log, inspect_survivor};
+pub use replica::{Applied, Content, IncomingDatabase, OutgoingDatabase, PageReader, Replica};
 use state_file::StateFileError;
 pub use transfer_progress::{DatabaseTransfer, Stage};
 pub use types::{Member, Members};

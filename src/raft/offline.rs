@@ -37,8 +37,7 @@ use litefs_py_logic::cluster::{
 ///
 /// # Errors
 /// The disk failed, or there are no members.
-// RENAME found_group -> create_group
-pub fn found_group(
+pub fn create_group(
     directory: &Path,
     own_id: NodeId,
     members: &Members,
@@ -157,8 +156,7 @@ fn recovery_payloads(
 ) -> Result<Vec<Payload>, RaftError> {
     let change = |change| Payload::Normal(Proposal::Change(change));
     let register = |node: NodeId, member: &Member, role| {
-        let record =
-            Node { name: member.name.clone(), address: member.address.clone(), part: role };
+        let record = Node { name: member.name.clone(), address: member.address.clone(), role };
         change(Change::Register { node, record })
     };
 
@@ -173,14 +171,14 @@ fn recovery_payloads(
         }
     }
     if survivor.witness.is_some() {
-        payloads.push(change(Change::Witness(None)));
+        payloads.push(change(Change::SetWitness(None)));
     }
     // The backup may have transactions that only the lost nodes had. Marking its claims as abandoned records that the
     // operator has given those up, so that the backup may continue from the survivor's data.
     let mut claims = survivor.claims.clone();
     claims.abandon_all();
     if claims != survivor.claims {
-        payloads.push(change(Change::Claims(claims)));
+        payloads.push(change(Change::AddBackupClaims(claims)));
     }
     payloads.push(register_survivor);
     Ok(payloads)
@@ -233,11 +231,11 @@ fn open_and_replay(
                     membership = members;
                 }
                 Payload::Normal(Proposal::Command(command)) => {
-                    state.apply(id, &command);
+                    state.apply_command(id, &command);
                 }
                 Payload::Normal(Proposal::Change(change)) => {
                     // A refused change changes nothing.
-                    let _ = state.change(id, &change);
+                    let _ = state.apply_change(id, &change);
                 }
             }
         }
@@ -278,7 +276,7 @@ mod tests {
         let member = |name: &str| Member { name: name.into(), address: format!("{name}:1") };
         let members = Members::from([(NodeId(1), member("n1")), (NodeId(2), member("n2"))]);
         let voters = members.keys().copied().collect();
-        found_group(&raft, NodeId(1), &members, &voters, &state).unwrap();
+        create_group(&raft, NodeId(1), &members, &voters, &state).unwrap();
         assert!(has_log(&raft) && !has_log(directory.path()));
         let held = inspect_survivor(&raft, Arc::new(NoStagedFiles)).unwrap();
         assert_eq!((held.last, held.members), (Some(entry), members));

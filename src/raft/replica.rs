@@ -100,17 +100,16 @@ pub trait Replica: Send + Sync + 'static {
     /// # Errors
     /// The database is not here, or not current enough. The other node tries again, or asks another
     /// node.
-    // RENAME offer -> open_for_sending
-    fn offer(
+    fn open_for_sending(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> io::Result<Offered>;
+    ) -> io::Result<OutgoingDatabase>;
 
     /// Opens this node's own database of this name, if it has one, whatever its incarnation and position. While the
     /// database is received from another node, the pages that are equal are copied from here, and need not be sent.
-    fn open_local_pages(&self, _name: &DatabaseName) -> Option<Box<dyn Pages>> {
+    fn open_local_pages(&self, _name: &DatabaseName) -> Option<Box<dyn PageReader>> {
         None
     }
 
@@ -120,8 +119,7 @@ pub trait Replica: Send + Sync + 'static {
     }
 
     /// Notes that a snapshot is being sent to another node, for the metrics.
-    // RENAME note_snapshot_sent -> note_snapshot_begun
-    fn note_snapshot_sent(&self) {}
+    fn note_snapshot_begun(&self) {}
 
     /// Replaces the databases of this node by those of the snapshot, and blocks until they are
     /// durable. Databases that the snapshot does not have are removed. No entry is applied
@@ -140,8 +138,7 @@ pub trait Replica: Send + Sync + 'static {
 ///
 /// Applications keep writing the database. So pages are read only while a position is *held*, which works like a read
 /// transaction of SQLite: all pages are as of that position, and the WAL cannot be reset meanwhile.
-// RENAME Pages -> PageReader
-pub trait Pages: Send {
+pub trait PageReader: Send {
     /// The page size in bytes.
     fn page_size(&self) -> u32;
 
@@ -155,16 +152,14 @@ pub trait Pages: Send {
     ///
     /// # Errors
     /// The database was deleted or replaced, or an application keeps it busy for too long.
-    // RENAME hold_position -> hold_newest_position
-    fn hold_position(&mut self) -> io::Result<()>;
+    fn hold_newest_position(&mut self) -> io::Result<()>;
 
     /// Releases the position, so that the WAL of the database can be reset.
     fn release_position(&mut self);
 }
 
 /// A database at one position, opened for sending to a node that may have some of its pages.
-// RENAME Offered -> OutgoingDatabase
-pub struct Offered {
+pub struct OutgoingDatabase {
     /// The index of the last log entry that the pages include.
     pub index: u64,
     pub position: Position,
@@ -173,5 +168,5 @@ pub struct Offered {
     /// The checksum of each page, beginning with page 1.
     pub sums: Vec<u64>,
     /// The reader of the pages, which already holds `position`.
-    pub pages: Box<dyn Pages>,
+    pub pages: Box<dyn PageReader>,
 }

@@ -137,7 +137,7 @@ impl SharedMachine {
             shared.replica.make_durable(applied)?;
             let meta = WireMeta::from_openraft(target.applied.as_ref(), &target.membership);
             shared.file.write(&meta, &target.state)?;
-            shared.log.state_is_durable(applied.index);
+            shared.log.note_state_file_reaches(applied.index);
             Ok(())
         })
         .await
@@ -205,7 +205,7 @@ impl Machine {
             }
             // A change of the cluster's metadata. If the state refuses it, the proposer gets the reason.
             Payload::Normal(Proposal::Change(change)) => {
-                response = ProposalResponse(state.change(id, &change).err());
+                response = ProposalResponse(state.apply_change(id, &change).err());
                 if matches!(change, Change::Application(_)) {
                     report.applications = Some(Arc::clone(state.applications()));
                 } else {
@@ -272,7 +272,7 @@ impl RaftStateMachine<Types> for Machine {
         self.0.last_applied.send_replace(Some(applied));
         self.0.changes.send_replace(());
         // The log waits for this before it drops the entries that the snapshot replaces.
-        self.0.log.state_is_durable(applied.index);
+        self.0.log.note_state_file_reaches(applied.index);
         Ok(())
     }
 

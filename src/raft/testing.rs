@@ -19,8 +19,8 @@ use crate::links::{LinkError, Links, Receiver, Sender, Stream};
 use crate::snapshot::pages::partial::{RECEIVED, ReceivedPages};
 use crate::transfer_progress::DatabaseTransfers;
 use crate::{
-    Applied, Content, IncomingDatabase, NoStagedFiles, Offered, Pages, ProposeError, RaftNode,
-    Replica, StagedFiles,
+    Applied, Content, IncomingDatabase, NoStagedFiles, OutgoingDatabase, PageReader, ProposeError,
+    RaftNode, Replica, StagedFiles,
 };
 use litefs_py_base::{Checksum, DatabaseName, EntryId, Incarnation, Position, Txid};
 use litefs_py_logic::cluster::{Command, Effect, Payload, State};
@@ -58,7 +58,7 @@ impl TestDatabase {
 /// The pages of a database that does not change while it is read.
 struct FixedPages(Vec<u8>);
 
-impl Pages for FixedPages {
+impl PageReader for FixedPages {
     fn page_size(&self) -> u32 {
         PAGE_BYTES as u32
     }
@@ -68,7 +68,7 @@ impl Pages for FixedPages {
         Ok(found.map(|found| found.clone_into(page)).is_some())
     }
 
-    fn hold_position(&mut self) -> io::Result<()> {
+    fn hold_newest_position(&mut self) -> io::Result<()> {
         Ok(())
     }
 
@@ -180,12 +180,12 @@ impl Replica for TestReplica {
         Ok(())
     }
 
-    fn offer(
+    fn open_for_sending(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> io::Result<Offered> {
+    ) -> io::Result<OutgoingDatabase> {
         let mut state = self.state.lock();
         state.sent.push(name.clone());
         // Each database is current up to the last applied entry, whether or not that entry has changed it.
@@ -198,7 +198,7 @@ impl Replica for TestReplica {
             (1..).zip(pages.chunks(PAGE_BYTES)).map(|(pgno, page)| page_checksum(pgno, page));
         let sums: Vec<_> = sums.map(|sum| sum.0).collect();
         let checksum = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
-        Ok(Offered {
+        Ok(OutgoingDatabase {
             index: found.index.max(at_least),
             position: Position { txid: Txid(found.index), checksum },
             page_size: PAGE_BYTES as u32,
@@ -240,8 +240,8 @@ pub fn copy_database(
     (incarnation, at_least): (Incarnation, u64),
     directory: &Path,
 ) -> io::Result<IncomingDatabase> {
-    let Offered { index, position, page_size, sums, mut pages } =
-        from.offer(name, incarnation, at_least)?;
+    let OutgoingDatabase { index, position, page_size, sums, mut pages } =
+        from.open_for_sending(name, incarnation, at_least)?;
     let (mut bytes, mut page) = (Vec::new(), Vec::new());
     let count = sums.len() as u32;
     for pgno in 1..=count {

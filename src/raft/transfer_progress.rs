@@ -39,8 +39,7 @@ pub struct DatabaseTransfer {
     /// The size of the database in bytes.
     pub total: u64,
     /// The time since the transfer began.
-    // RENAME since -> elapsed
-    pub since: Duration,
+    pub elapsed: Duration,
 }
 
 /// The pause after a snapshot has failed twice. It doubles with each further failure.
@@ -129,13 +128,12 @@ impl DatabaseTransfers {
     }
 
     /// The present state of all running transfers.
-    // RENAME now -> report
-    pub fn now(&self) -> Vec<DatabaseTransfer> {
+    pub fn report(&self) -> Vec<DatabaseTransfer> {
         self.running
             .lock()
             .iter()
             .filter_map(Weak::upgrade)
-            .map(|transfer| transfer.now())
+            .map(|transfer| transfer.report())
             .collect()
     }
 }
@@ -163,8 +161,7 @@ impl TransferProgress {
     }
 
     /// The present state of the transfer.
-    // RENAME now -> report
-    pub fn now(&self) -> DatabaseTransfer {
+    pub fn report(&self) -> DatabaseTransfer {
         // The stages in the order of their discriminants.
         let stages = [Stage::Comparing, Stage::Sending, Stage::Receiving, Stage::Installing];
         let stage = usize::from(self.stage.load(Ordering::Relaxed));
@@ -177,7 +174,7 @@ impl TransferProgress {
             done: self.done.load(Ordering::Relaxed).min(total),
             present_at_start: self.present_at_start.load(Ordering::Relaxed).min(total),
             total,
-            since: self.started_at.elapsed(),
+            elapsed: self.started_at.elapsed(),
         }
     }
 }

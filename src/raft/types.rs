@@ -10,7 +10,7 @@ use openraft::RaftTypeConfig;
 use serde::{Deserialize, Serialize};
 
 use litefs_py_base::{EntryId, NodeId};
-use litefs_py_logic::cluster::{Change, Command, Refused};
+use litefs_py_logic::cluster::{Change, ChangeRefusal, Command};
 
 openraft::declare_raft_types!(
     /// openraft's configuration.
@@ -113,7 +113,7 @@ impl fmt::Display for Proposal {
 /// What the proposer of an entry gets back: the reason why a [`Change`] was refused, if it was. The outcome of a
 /// [`Command`] is not in here. Every node reports that to its `Replica`, which manages the node's databases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProposalResponse(pub Option<Refused>);
+pub struct ProposalResponse(pub Option<ChangeRefusal>);
 
 pub fn entry_id(id: &LogId) -> EntryId {
     EntryId { term: id.leader_id.term, index: id.index }

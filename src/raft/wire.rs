@@ -196,8 +196,7 @@ impl WireEntry {
         }
     }
 
-    // RENAME into_entry -> into_openraft
-    pub fn into_entry(self) -> Result<Entry, WireError> {
+    pub fn into_openraft(self) -> Result<Entry, WireError> {
         let payload = match self.payload {
             WirePayload::Blank => Payload::Blank,
             WirePayload::Command(command) => Payload::Normal(Proposal::Command(command)),
@@ -241,8 +240,7 @@ impl WireVote {
         }
     }
 
-    // RENAME vote -> into_openraft
-    pub fn vote(self) -> Vote {
+    pub fn into_openraft(self) -> Vote {
         if self.committed {
             Vote::new_committed(self.term, self.node)
         } else {
@@ -277,16 +275,15 @@ impl WireAppend {
         }
     }
 
-    // RENAME request -> into_openraft
-    pub fn request(self) -> Result<AppendEntriesRequest<Types>, WireError> {
+    pub fn into_openraft(self) -> Result<AppendEntriesRequest<Types>, WireError> {
         Ok(AppendEntriesRequest {
-            vote: self.vote.vote(),
+            vote: self.vote.into_openraft(),
             prev_log_id: self.previous.map(log_id),
             leader_commit: self.commit.map(log_id),
             entries: self
                 .entries
                 .into_iter()
-                .map(WireEntry::into_entry)
+                .map(WireEntry::into_openraft)
                 .collect::<Result<_, _>>()?,
         })
     }
@@ -312,7 +309,7 @@ impl WireAppended {
     ) -> Result<AppendResult<Types>, LinkError> {
         match (self, previous) {
             (Self::Success, _) => Ok(Ok(last)),
-            (Self::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote.vote()))),
+            (Self::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote.into_openraft()))),
             (Self::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
             // openraft assumes that only a request with a previous entry can conflict.
             (Self::Conflict, None) => Err(LinkError::new(
@@ -338,12 +335,11 @@ impl WireVoteRequest {
     ///
     /// openraft needs to know from which leader a transfer comes, and ignores its lease only for that leader. The
     /// message does not say, so the leader that the receiver follows is filled in.
-    // RENAME request -> into_openraft
-    pub fn request(self, receiver_vote: WireVote) -> VoteRequest<Types> {
+    pub fn into_openraft(self, receiver_vote: WireVote) -> VoteRequest<Types> {
         VoteRequest {
-            vote: self.vote.vote(),
+            vote: self.vote.into_openraft(),
             last_log_id: self.last.map(log_id),
-            leadership_transfer_from: self.transfer.then(|| receiver_vote.vote()),
+            leadership_transfer_from: self.transfer.then(|| receiver_vote.into_openraft()),
         }
     }
 }
@@ -357,9 +353,8 @@ impl WireVoteResponse {
         }
     }
 
-    // RENAME response -> into_openraft
-    pub fn response(self) -> VoteResponse<Types> {
-        VoteResponse::new(self.vote.vote(), self.last.map(log_id), self.granted)
+    pub fn into_openraft(self) -> VoteResponse<Types> {
+        VoteResponse::new(self.vote.into_openraft(), self.last.map(log_id), self.granted)
     }
 }
 
@@ -378,13 +373,12 @@ impl WireTransferred {
         }
     }
 
-    // RENAME response -> into_openraft
-    pub fn response(self) -> TransferLeaderResponse<Types> {
+    pub fn into_openraft(self) -> TransferLeaderResponse<Types> {
         match self {
             Self::Ok => Ok(()),
             Self::VoteChanged { expected, actual } => Err(TransferLeaderError::VoteChanged {
-                expected: expected.vote(),
-                actual: actual.vote(),
+                expected: expected.into_openraft(),
+                actual: actual.into_openraft(),
             }),
             Self::NotFlushed { expected, actual } => Err(TransferLeaderError::LogNotFlushed {
                 expected: expected.map(log_id),

@@ -348,8 +348,7 @@ pub fn as_of(joint: &JointPlan) -> String {
 }
 
 /// Warns if the databases are not from one moment.
-// RENAME warn_of_time -> warn_if_no_common_state
-pub fn warn_of_time(source: &Source, joint: &JointPlan) {
+pub fn warn_if_no_common_state(source: &Source, joint: &JointPlan) {
     if joint.index.is_none() && joint.plans.len() > 1 {
         source.observer.warn(
             "warning: the backup has no common state for that time, so each database, and the files, are as of their \

@@ -12,12 +12,9 @@ use litefs_py_base::DatabaseName;
 
 /// Whether a single database's owner and mode have to be looked up even if that means downloading a large tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Owner -> OwnerLookup
-pub enum Owner {
-    // RENAME Needed -> Always
-    Needed,
-    // RENAME NotNeeded -> IfCheap
-    NotNeeded,
+pub enum OwnerLookup {
+    Always,
+    IfCheap,
 }
 
 /// Finds what the path `root` held at the time `at_ms`, or in the newest state. A database can also be chosen by
@@ -30,9 +27,9 @@ pub fn find(
     root: &Path,
     at_ms: Option<i64>,
     position: Option<Wanted>,
-    owner: Owner,
+    owner: OwnerLookup,
 ) -> Result<Contents> {
-    let needs_owner = owner == Owner::Needed;
+    let needs_owner = owner == OwnerLookup::Always;
     let wanted = match (at_ms, position) {
         (Some(at_ms), _) => Wanted::At(at_ms),
         (None, Some(position)) => position,

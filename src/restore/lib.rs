@@ -26,12 +26,12 @@ mod source;
 mod tests;
 mod workspace;
 
-pub use contents::{Contents, Item, as_of, database_name, is_needed_for, warn_of_time};
+pub use contents::{Contents, Item, as_of, database_name, is_needed_for, warn_if_no_common_state};
 pub use copy_out::copy_out;
 pub use error::{Damage, NodeError, RestoreError};
-pub use find::{Owner, find};
+pub use find::{OwnerLookup, find};
 pub use in_place::{InPlace, Mount, Options, Undo};
-pub use new_cluster::NewCluster;
+pub use new_cluster::BackupDownload;
 pub use outcome::{Outcome, UndoPoint};
 pub use progress::RestoreObserver;
 pub use source::{Source, block_from};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::THREADS;
-use super::contents::warn_of_time;
+use super::contents::warn_if_no_common_state;
 use super::error::{Damage, Result, cannot};
 use super::source::{Fetched, Source, split_off_damage};
 use super::workspace::name_for;
@@ -20,8 +20,7 @@ use litefs_py_blocks::{Block, BlockError, BlockStore};
 use litefs_py_files::TreeCopy;
 
 /// The state with which a new cluster begins, and the progress of its download.
-// RENAME NewCluster -> BackupDownload
-pub struct NewCluster {
+pub struct BackupDownload {
     /// The directory that gets the databases.
     pub directory: PathBuf,
     /// For each database, the backup files that give its chosen state. The states are chosen jointly, so that they are of
@@ -37,7 +36,7 @@ pub struct NewCluster {
     pub block_bytes: u64,
 }
 
-impl NewCluster {
+impl BackupDownload {
     /// Chooses the state, and checks that its databases fit into `directory`. It writes nothing.
     pub fn plan(source: &Source, at_ms: Option<i64>, directory: PathBuf) -> Result<Self> {
         let all_databases = |_: &DatabaseName| true;
@@ -46,7 +45,7 @@ impl NewCluster {
             let whole_mount = Path::new("");
             return Err(source.not_found(whole_mount, at_ms));
         }
-        warn_of_time(source, &joint);
+        warn_if_no_common_state(source, &joint);
 
         // Anything in the backup that is newer than `restored_ms` will be taken as a sign that the original cluster is
         // still writing. This machine's clock may be behind, so the time is at least that of the backup's newest state.

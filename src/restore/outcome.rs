@@ -27,8 +27,7 @@ pub struct Outcome {
     pub written: usize,
     /// How many files and databases the destination had that the restored state lacks. A restore in place may have
     /// removed them.
-    // RENAME later -> extra_files
-    pub later: usize,
+    pub extra_files: usize,
     /// The paths that were left out because their backup is damaged.
     pub skipped: Damage,
 }

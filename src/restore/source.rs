@@ -34,8 +34,7 @@ pub struct Source {
     pub skips_damaged: bool,
     /// Since when the cluster has been unable to write its changes to the target. The caller sets it if a node has reported
     /// such an outage.
-    // RENAME behind_since_ms -> outage_since_ms
-    pub behind_since_ms: Option<i64>,
+    pub outage_since_ms: Option<i64>,
 }
 
 impl Source {
@@ -53,7 +52,7 @@ impl Source {
             exclude: Vec::new(),
             observer,
             skips_damaged: false,
-            behind_since_ms: None,
+            outage_since_ms: None,
         })
     }
 
@@ -62,7 +61,7 @@ impl Source {
     #[must_use]
     pub fn for_restore(self, skips_damaged: bool) -> Self {
         let observer = self.observer;
-        let target = self.target.patient(Arc::new(move |why| observer.retrying(why)));
+        let target = self.target.with_long_retries(Arc::new(move |why| observer.retrying(why)));
         Self { target, skips_damaged, ..self }
     }
 
@@ -86,7 +85,7 @@ impl Source {
     /// found, which is from `found_ms`, may be outdated. The catalog cannot show that, because nothing was written to
     /// it since.
     fn check_is_not_behind(&self, at_ms: Option<i64>, found_ms: i64) -> Result<(), BackupError> {
-        let (Some(since_ms), Some(at_ms)) = (self.behind_since_ms, at_ms) else { return Ok(()) };
+        let (Some(since_ms), Some(at_ms)) = (self.outage_since_ms, at_ms) else { return Ok(()) };
         // Any restore may lack the changes of the last few seconds, which is the tolerance.
         let complete_until_ms = since_ms.max(found_ms) + TOLERANCE_MS;
         if at_ms > complete_until_ms {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use tempfile::TempDir;
 
 use crate::{
-    Contents, Item, Owner, RestoreError, RestoreObserver, Source, Workspace, copy_out, find,
+    Contents, Item, OwnerLookup, RestoreError, RestoreObserver, Source, Workspace, copy_out, find,
 };
 use litefs_py_backup::{BackupError, Shortfall, Wanted};
 use litefs_py_base::{DatabaseName, Txid};
@@ -70,7 +70,7 @@ impl Place {
             root.as_ref(),
             at_ms,
             position,
-            Owner::NotNeeded,
+            OwnerLookup::IfCheap,
         )
     }
 
@@ -154,7 +154,7 @@ fn a_time_that_the_node_has_not_backed_up_yet_needs_a_confirmation() {
     let source = place.source().unwrap();
     let newest_ms =
         source.plan(&DatabaseName::new("app.db").unwrap(), Wanted::Newest).unwrap().time_ms;
-    let source = Source { behind_since_ms: Some(newest_ms + 60_000), ..source };
+    let source = Source { outage_since_ms: Some(newest_ms + 60_000), ..source };
     for root in ["app.db", ""] {
         let error = place.find(&source, root, Some(newest_ms + 120_000), None).err().unwrap();
         let RestoreError::Backup(BackupError::Older { time_ms, why: Shortfall::Outage { .. } }) =

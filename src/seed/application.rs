@@ -93,7 +93,7 @@ impl Application {
         };
 
         let options = Options { compose: compose_files.clone(), ..self.options.parsed.clone() };
-        let checked = check_project(&options.within(root), mount)?;
+        let checked = check_project(&options.resolved_against(root), mount)?;
         self.host_resources.add_project(&checked.config);
         self.unmet_needs.extend(checked.unmet_needs);
         self.project = Project::read(root, excluded, room_bytes)?;
@@ -147,7 +147,7 @@ impl Application {
             self.project.write(root)?;
             durable::write(&stamp, seed_id.as_bytes()).map_err(failed("write", &stamp))?;
         }
-        Ok(self.options.within(root))
+        Ok(self.options.resolved_against(root))
     }
 }
 

@@ -173,8 +173,7 @@ pub async fn ask_for_states<'a>(
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step<'a> {
     /// It founds the cluster.
-    // RENAME FoundCluster -> CreateCluster
-    FoundCluster,
+    CreateCluster,
     /// It joins through one of these members.
     Join(Vec<&'a Machine>),
     /// It asks again later. The text says what it waits for.
@@ -198,7 +197,7 @@ pub fn next_step<'a>(own: &Machine, founder: &Machine, others: &States<'a>) -> S
         }
     });
     match &not_blank.collect::<Vec<_>>()[..] {
-        [] if own == founder => Step::FoundCluster,
+        [] if own == founder => Step::CreateCluster,
         [] => Step::Wait(format!("waiting for {} to found the cluster", founder.name)),
         not_blank => Step::Wait(format!("waiting for {}", not_blank.join(" and "))),
     }

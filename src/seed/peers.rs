@@ -9,7 +9,7 @@ use std::num::NonZeroU32;
 
 use ring::pbkdf2;
 
-use crate::description::host;
+use crate::description::parse_host;
 use crate::error::SeedError;
 use crate::seed::{Machine, Seed};
 use litefs_py_base::member_address::check_member;
@@ -74,7 +74,7 @@ fn parse_peer(peer: &str, port: u16) -> Result<Machine, SeedError> {
     let name = name.trim().to_owned();
     check_member(&name, DUMMY_ADDRESS).map_err(|why| wrong(&why))?;
     // `host` parses an address into the host and an optional prefix length, as in `10.0.0.1/24`.
-    match host(address.trim()) {
+    match parse_host(address.trim()) {
         Ok((host, None)) => Ok(Machine { name, host, port, prefix: None, mac: None }),
         Ok((_, Some(_))) => Err(wrong(&"write its address without a prefix")),
         Err(why) => Err(wrong(&why)),

@@ -144,7 +144,7 @@ impl Seed {
 
     /// Formats the time of expiry.
     pub fn expiry(&self) -> String {
-        date::utc_seconds(self.expires_seconds)
+        date::format_utc_seconds(self.expires_seconds)
     }
 
     /// Returns the TLS configuration for connections between the machines of this seed.

@@ -374,7 +374,7 @@ fn only_the_first_machine_founds_and_only_if_all_others_are_blank() {
                 machines.iter().filter(|other| *other != own).zip([a.clone(), b.clone()]).collect();
             let step = exchange::next_step(own, &machines[0], &others);
             assert_eq!(
-                step == Step::FoundCluster,
+                step == Step::CreateCluster,
                 own.name == "n1" && [a, b] == [&Ok(State::Blank); 2]
             );
             assert_eq!(matches!(step, Step::Join(_)), [a, b].contains(&&Ok(State::Member)));

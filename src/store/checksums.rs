@@ -60,8 +60,7 @@ impl PageChanges {
     ///
     /// # Errors
     /// The page is invalid, and was not added.
-    // RENAME page -> add_page
-    pub fn page(&mut self, pgno: u32, bytes: &[u8]) -> Result<(), ChangeError> {
+    pub fn add_page(&mut self, pgno: u32, bytes: &[u8]) -> Result<(), ChangeError> {
         if pgno <= self.sums.last().map_or(0, |(last, _)| *last) {
             return Err(ChangeError::Order(pgno));
         }
@@ -160,7 +159,7 @@ impl ChecksumTable {
             read_or_zeros(file, chunk, u64::from(pgno - 1) * u64::from(page_size))?;
             for page in chunk.chunks_exact(page_size as usize) {
                 if pgno != lock {
-                    changes.page(pgno, page).map_err(io::Error::other)?;
+                    changes.add_page(pgno, page).map_err(io::Error::other)?;
                 }
                 pgno += 1;
             }
@@ -276,7 +275,7 @@ mod tests {
                 image.resize(size as usize * 512, 0);
                 for (pgno, fill) in pages {
                     let bytes = [fill; 512];
-                    changes.page(pgno, &bytes).unwrap();
+                    changes.add_page(pgno, &bytes).unwrap();
                     image[(pgno as usize - 1) * 512..][..512].copy_from_slice(&bytes);
                 }
                 let preview = table.preview(&changes, Position::EMPTY, Txid(1));
@@ -300,7 +299,10 @@ mod tests {
         assert_eq!(lock_page(page_size), 5);
         let mut table = ChecksumTable::default();
         let mut changes = PageChanges::new(page_size, 5);
-        assert_eq!(changes.page(5, &[]), Err(ChangeError::Length { pgno: 5, len: 0, page_size }),);
+        assert_eq!(
+            changes.add_page(5, &[]),
+            Err(ChangeError::Length { pgno: 5, len: 0, page_size }),
+        );
         changes.sums.extend((1..=4).map(|pgno| (pgno, Checksum(Checksum::FLAG | 1 << pgno))));
         let preview = table.preview(&changes, Position::EMPTY, Txid(1));
         table.adopt(&preview);
@@ -313,12 +315,12 @@ mod tests {
         let mut table = ChecksumTable::default();
         let mut changes = PageChanges::new(512, 3);
         for pgno in 1..=3 {
-            changes.page(pgno, &[7; 512]).unwrap();
+            changes.add_page(pgno, &[7; 512]).unwrap();
         }
         let preview = table.preview(&changes, Position::EMPTY, Txid(1));
         table.adopt(&preview);
         let mut changes = PageChanges::new(1024, 1);
-        changes.page(1, &[9; 1024]).unwrap();
+        changes.add_page(1, &[9; 1024]).unwrap();
         let preview = table.preview(&changes, Position::EMPTY, Txid(2));
         table.adopt(&preview);
         assert_eq!(table.total(), page_checksum(1, &[9; 1024]));
@@ -328,10 +330,10 @@ mod tests {
     #[test]
     fn invalid_pages_are_refused() {
         let mut changes = PageChanges::new(512, 3);
-        changes.page(2, &[0; 512]).unwrap();
-        assert_eq!(changes.page(2, &[0; 512]), Err(ChangeError::Order(2)));
-        assert_eq!(changes.page(4, &[0; 512]), Err(ChangeError::Beyond(4)));
-        assert!(matches!(changes.page(3, &[0; 511]), Err(ChangeError::Length { .. })));
+        changes.add_page(2, &[0; 512]).unwrap();
+        assert_eq!(changes.add_page(2, &[0; 512]), Err(ChangeError::Order(2)));
+        assert_eq!(changes.add_page(4, &[0; 512]), Err(ChangeError::Beyond(4)));
+        assert!(matches!(changes.add_page(3, &[0; 511]), Err(ChangeError::Length { .. })));
         assert_eq!(changes.len(), 1);
     }
 }

@@ -310,13 +310,13 @@ impl Database {
 
     /// The position of the last transaction that a new reader sees.
     pub fn position(&self) -> Position {
-        self.history.position()
+        self.history.visible_position()
     }
 
     /// The position of the last committed transaction, on which the next one builds. It is ahead of
     /// [`History::position`] while a local writer has not made its transaction visible yet.
     pub fn head(&self) -> Position {
-        self.history.head()
+        self.history.head_position()
     }
 
     /// The Raft log entry of the last committed transaction.

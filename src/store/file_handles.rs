@@ -178,7 +178,7 @@ impl FileHandles {
     pub fn use_shm(&self, through_mount: File) -> Result<(), StoreError> {
         let files = self.files()?;
         let shm = &files.shm;
-        shm.replace(through_mount)
+        shm.remap_through_mount(through_mount)
             .map_err(io_at("mapping the wal-index through the mount", shm.path()))
     }
 

@@ -76,21 +76,18 @@ impl JournalChoice {
     }
 
     /// Sets whether programs of this node have left WAL mode. [`Self::save`] writes that to disk.
-    // RENAME leave_wal -> set_wal_left
-    pub fn leave_wal(&self, left: bool) {
+    pub fn set_wal_left(&self, left: bool) {
         self.wal_left.store(left, Ordering::Release);
     }
 
     /// Sets whether the WAL is suspended. That begins when a program removes the WAL, or writes WAL mode into the
     /// header. It ends when that program releases its lock on the database. The WAL is empty meanwhile.
-    // RENAME suspend_wal -> set_wal_suspended
-    pub fn suspend_wal(&self, is_suspended: bool) {
+    pub fn set_wal_suspended(&self, is_suspended: bool) {
         self.wal_suspended.store(is_suspended, Ordering::Release);
     }
 
     /// Whether the WAL was left or is suspended, so that this node uses a rollback journal though the file says WAL.
-    // RENAME is_wal_unused -> overrides_to_rollback
-    pub fn is_wal_unused(&self) -> bool {
+    pub fn overrides_to_rollback(&self) -> bool {
         self.is_wal_left() || self.wal_suspended.load(Ordering::Acquire)
     }
 
@@ -108,8 +105,7 @@ impl JournalChoice {
     }
 
     /// Sets whether the mount shows a `-wal` file to programs of this node.
-    // RENAME show_wal -> set_wal_shown
-    pub fn show_wal(&self, is_shown: bool) {
+    pub fn set_wal_shown(&self, is_shown: bool) {
         self.wal_shown.store(is_shown, Ordering::Release);
     }
 
@@ -119,7 +115,7 @@ impl JournalChoice {
     /// header can say rollback journal beside a WAL: a program that leaves WAL mode without removing the WAL commits the
     /// new header through the WAL, and that header reaches all nodes.
     pub fn journal_mode(&self) -> Result<JournalMode, StoreError> {
-        if self.is_wal_unused() {
+        if self.overrides_to_rollback() {
             return Ok(JournalMode::Rollback);
         }
         if self.is_wal_shown() { Ok(JournalMode::Wal) } else { self.handles.mode_in_file() }
@@ -144,7 +140,8 @@ impl JournalChoice {
         }
         // The incarnation differs for each database that has had this name, so each gets another base.
         let base = (self.history.incarnation().unwrap_or_default().0 as u32).wrapping_mul(SCATTER);
-        let counter = base.wrapping_add(self.history.position().txid.0 as u32).to_be_bytes();
+        let counter =
+            base.wrapping_add(self.history.visible_position().txid.0 as u32).to_be_bytes();
         // Overwrites the bytes of the header field at `field_offset`, as far as they lie within `bytes`.
         let mut patch = |field_offset: u64, value: &[u8]| {
             for (file_offset, byte) in (field_offset..).zip(value) {
@@ -198,9 +195,9 @@ mod tests {
         let fixture = Fixture::new(JournalMode::Rollback);
         let choice = fixture.database.journal_choice();
         assert_eq!(choice.journal_mode().unwrap(), JournalMode::Rollback);
-        choice.show_wal(true);
+        choice.set_wal_shown(true);
         assert_eq!(choice.journal_mode().unwrap(), JournalMode::Wal);
-        choice.suspend_wal(true);
+        choice.set_wal_suspended(true);
         assert_eq!(choice.journal_mode().unwrap(), JournalMode::Rollback);
     }
 
@@ -209,7 +206,7 @@ mod tests {
         let fixture = Fixture::new(JournalMode::Wal);
         let choice = fixture.database.journal_choice();
         let next_start = || JournalChoice::new(choice.handles.clone(), choice.history.clone());
-        choice.leave_wal(true);
+        choice.set_wal_left(true);
         assert!(!next_start().is_wal_left());
         choice.save().unwrap();
         assert!(next_start().is_wal_left());
@@ -218,7 +215,7 @@ mod tests {
     #[test]
     fn programs_that_left_wal_mode_see_a_counter_of_transactions() {
         let mut fixture = Fixture::new(JournalMode::Wal);
-        fixture.database.journal_choice().leave_wal(true);
+        fixture.database.journal_choice().set_wal_left(true);
         let shown_counter = |fixture: &Fixture| {
             let mut bytes = fixture.file();
             fixture.database.journal_choice().patch_header(0, &mut bytes).unwrap();

@@ -103,10 +103,10 @@ pub use directory::{
 pub use error::StoreError;
 pub use external::bare;
 pub use external::error::SqliteFileError;
-pub use external::page_writer::{LaterPagesChecksum, PageWriter};
-pub use external::replace::{opens_as_database, replace};
+pub use external::page_writer::{ChecksumWithoutPage1, PageWriter};
+pub use external::replace::{open_and_convert, replace};
 pub use external::sqlite_check::{
-    beside, find_corruption, immutable_uri, play_back, quick_check, read_schema,
+    beside, find_corruption, immutable_uri, quick_check, read_schema, roll_back_hot_journal,
 };
 pub use external::sqlite_file::{EncodedDatabase, FileStamp, SqliteFile};
 pub use file_handles::FileHandles;

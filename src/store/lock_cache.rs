@@ -67,8 +67,7 @@ impl LockCache {
 
     /// Whether the program has taken the write lock from the cache since [`Self::clear_writes_again`]. The daemon gets no
     /// request for that, so only this flag tells it that the program's next write belongs to a new transaction.
-    // RENAME writes_again -> has_retaken_write_lock
-    pub fn writes_again(&self) -> bool {
+    pub fn has_retaken_write_lock(&self) -> bool {
         self.view.load(0, WRITES_AGAIN) != 0
     }
 

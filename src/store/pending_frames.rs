@@ -52,8 +52,7 @@ impl<'a> PendingFrames<'a> {
 
     /// Returns the last frame of each page after `base_frame` up to `tip`, which merges these commits into one
     /// transaction.
-    // RENAME between -> latest_frames
-    pub fn between(&self, base_frame: u32, tip: WalTip) -> Result<Frames, StoreError> {
+    pub fn latest_frames(&self, base_frame: u32, tip: WalTip) -> Result<Frames, StoreError> {
         let latest: Result<BTreeMap<_, _>, StoreError> = (base_frame + 1..=tip.frame)
             .map(|frame| Ok((self.wal.frame_page(&tip, frame)?, frame)))
             .collect();

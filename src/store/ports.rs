@@ -60,8 +60,7 @@ impl DaemonServices {
 
     /// Syncs the committed mark of the Raft log, so that the database file never has a transaction that the next start
     /// would not replay. This blocks until the disk is done.
-    // RENAME sync_mark -> sync_committed_mark
-    pub fn sync_mark(&self) -> Result<(), StoreError> {
+    pub fn sync_committed_mark(&self) -> Result<(), StoreError> {
         let mark = self.mark.read().clone();
         mark.sync().map_err(|e| {
             self.location.io_error("syncing the log's committed mark", "", sync_error(e))
@@ -72,7 +71,7 @@ impl DaemonServices {
     /// a sync per entry while the Raft log is replayed.
     pub(crate) fn sync_committed_mark_up_to(&self, entry: EntryId) -> Result<(), StoreError> {
         let mark = self.mark.read().clone();
-        if mark.covers(entry.index) { Ok(()) } else { self.sync_mark() }
+        if mark.covers(entry.index) { Ok(()) } else { self.sync_committed_mark() }
     }
 
     pub(crate) fn locks(&self) -> Arc<dyn DaemonLocks> {
@@ -155,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_failed_sync_of_the_mark_is_no_damage_of_the_database() {
-        let error = ports().sync_mark().unwrap_err();
+        let error = ports().sync_committed_mark().unwrap_err();
         assert!(!error.is_damage());
     }
 }

@@ -26,8 +26,7 @@ impl Tasks {
     }
 
     /// Marks the node as stopping. The tasks keep running.
-// RENAME announce_stop -> mark_stopping
-    pub fn announce_stop(&self) {
+    pub fn mark_stopping(&self) {
         self.stop_announced.cancel();
     }
 
@@ -53,7 +52,7 @@ mod tests {
     async fn tasks_end_at_the_stop_and_not_before() {
         let tasks = Tasks::default();
         tasks.spawn(std::future::pending::<()>());
-        tasks.announce_stop();
+        tasks.mark_stopping();
         assert!(tasks.is_stopping());
         assert_eq!(tasks.tracker.len(), 1);
         tasks.stop(Duration::from_secs(5)).await;

@@ -97,9 +97,9 @@ impl Callers {
         let mut process = Process {
             id: caller.process,
             node: caller.node,
-            credibility: caller.credit,
+            credibility: caller.credibility,
             voter: caller.voter,
-            reaches_floor: caller.last >= record.floor,
+            reaches_floor: caller.last_entry >= record.floor,
             committed: None,
             first_request: known.as_ref().map_or(now, |known| known.first_request),
             known_alive: known.map_or(Duration::ZERO, |known| known.alive_according_to(caller)),
@@ -107,7 +107,7 @@ impl Callers {
             expiry: now.saturating_add(caller.silence_max()),
         };
         let recognition = self.judge(&process, record);
-        process.committed = if recognition.is_rightful() { caller.committed } else { None };
+        process.committed = if recognition.may_borrow() { caller.committed } else { None };
         self.0.push(process);
         recognition
     }
@@ -148,7 +148,7 @@ impl Callers {
         } else if !process.is_eligible(record) && is_any_other_eligible {
             Recognition::Behind
         } else if twins().any(|twin| twin.last_request > began) {
-            Recognition::Original
+            Recognition::OriginalWithClone
         } else {
             Recognition::Sole
         }

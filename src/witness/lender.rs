@@ -70,7 +70,7 @@ impl Lender {
     ) -> Answer {
         let Question { swap, caller, must_write } = question;
         let recognition = caller.as_ref().map(|caller| self.learn_from_caller(caller, uptime));
-        let may_borrow = recognition.is_some_and(Recognition::is_rightful);
+        let may_borrow = recognition.is_some_and(Recognition::may_borrow);
         // A record without a holder lends nothing, so any caller may swap it in. The nodes judge when that is safe.
         let is_allowed = |next: &WitnessRecord| {
             next.holder.is_none() || (may_borrow && self.reaches_floor(caller.as_ref(), next))
@@ -112,7 +112,7 @@ impl Lender {
     /// Whether the caller's log is long enough for it to hold the vote of the record `next`. A leader picks a new voter id
     /// and a new floor each time that it gives the witness a vote, so the present floor does not apply to another id.
     fn reaches_floor(&self, caller: Option<&Caller>, next: &WitnessRecord) -> bool {
-        let last_entry = caller.and_then(|caller| caller.last);
+        let last_entry = caller.and_then(|caller| caller.last_entry);
         next.voter != self.record.voter || last_entry >= self.record.floor
     }
 
@@ -124,14 +124,14 @@ impl Lender {
     /// Learns from what a node reports about itself, and judges whether that process may borrow.
     fn learn_from_caller(&mut self, caller: &Caller, uptime: Duration) -> Recognition {
         // `catch_up` adopts the record that the node has seen, and returns true, if that is later than the witness's own.
-        if let Some(seen) = &caller.seen
+        if let Some(seen) = &caller.last_record
             && self.record.catch_up(seen)
         {
             tracing::warn!("a node knows a newer record, so this disk was restored from a copy");
             self.write_due = uptime;
         }
         let recognition = self.callers.recognise(caller, &self.record, uptime);
-        if !recognition.is_rightful() {
+        if !recognition.may_borrow() {
             return recognition;
         }
         // A running node asks at least once within `silence_max`. Wait that long after a start, so that each has reported

@@ -42,23 +42,20 @@ pub struct Caller {
     pub process: u64,
     /// How much evidence the process has that it is the real node.
     #[serde(rename = "credit")]
-    // RENAME credit -> credibility
-    pub credit: Credibility,
+    pub credibility: Credibility,
     /// The silence after which the witness may take the process for dead. It asks again well within this time.
     pub silence_max_ms: u64,
     /// The id under which the witness is a Raft voter in this node's cluster, or `None` if the node knows of no such vote.
     pub voter: Option<NodeId>,
     /// The last entry of the node's Raft log.
     #[serde(rename = "last")]
-    // RENAME last -> last_entry
-    pub last: Option<EntryId>,
+    pub last_entry: Option<EntryId>,
     /// The last entry that the node knows to be committed.
     pub committed: Option<EntryId>,
     /// The record in the last answer that the node got from this witness. A witness whose disk was restored from an old
     /// image learns from it what it has forgotten.
     #[serde(rename = "seen")]
-    // RENAME seen -> last_record
-    pub seen: Option<WitnessRecord>,
+    pub last_record: Option<WitnessRecord>,
     /// The [`Answer::receipt`] of that answer, or 0 before the first one. Nodes of release 0.5.0 send none.
     pub receipt: Option<u64>,
 }
@@ -91,8 +88,7 @@ pub enum Recognition {
     Sole,
     /// It is the real node, and a clone is running beside it.
     #[serde(rename = "original")]
-    // RENAME Original -> OriginalWithClone
-    Original,
+    OriginalWithClone,
     /// The witness has not run for long enough to have heard all processes.
     Starting,
     /// Another running process has the floor in its log and knows the witness's present vote, and this one does not.
@@ -106,10 +102,9 @@ pub enum Recognition {
 
 impl Recognition {
     /// Checks whether the process may borrow the vote in the name of its node.
-    // RENAME check -> check_may_borrow
-    pub fn check(self) -> Result<(), LoanRefusal> {
+    pub fn check_may_borrow(self) -> Result<(), LoanRefusal> {
         match self {
-            Self::Sole | Self::Original => Ok(()),
+            Self::Sole | Self::OriginalWithClone => Ok(()),
             Self::Starting => Err(LoanRefusal::Starting),
             Self::Behind => Err(LoanRefusal::Behind),
             Self::Contested => Err(LoanRefusal::Contested),
@@ -118,9 +113,8 @@ impl Recognition {
     }
 
     /// Whether [`Self::check_may_borrow`] succeeds.
-    // RENAME is_rightful -> may_borrow
-    pub fn is_rightful(self) -> bool {
-        self.check().is_ok()
+    pub fn may_borrow(self) -> bool {
+        self.check_may_borrow().is_ok()
     }
 }
 

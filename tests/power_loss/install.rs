@@ -135,9 +135,9 @@ impl Subject for Install {
         notes(Note::Installing);
         let (installer, pages) = (database.snapshot_installer(), self.pages(directory));
         if self.wal {
-            installer.append_pages(&pages, INSTALLED, THEIRS).unwrap();
+            installer.install_through_wal(&pages, INSTALLED, THEIRS).unwrap();
         } else {
-            installer.install_pages_in_place(&pages, INSTALLED, THEIRS).unwrap();
+            installer.install_into_file(&pages, INSTALLED, THEIRS).unwrap();
         }
         database.checkpoints().make_durable(INSTALLED, 0).unwrap();
         notes(Note::Installed);
@@ -184,7 +184,7 @@ impl Subject for Install {
         {
             database
                 .snapshot_installer()
-                .install_pages_in_place(&self.pages(directory), INSTALLED, THEIRS)
+                .install_into_file(&self.pages(directory), INSTALLED, THEIRS)
                 .unwrap();
             database.checkpoints().make_durable(INSTALLED, 0).unwrap();
             notes(Note::Installed);

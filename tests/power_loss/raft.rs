@@ -100,14 +100,18 @@ impl Group {
         .unwrap();
         let staged =
             StagedDirectory::open(&directory.join("staged")).expect("the staged files open");
-        let staged: Arc<dyn StagedFiles> = Arc::new(staged.keeping(Duration::ZERO));
+        let staged: Arc<dyn StagedFiles> = Arc::new(staged.with_retention(Duration::ZERO));
         let replica = TestReplica::new(durable, Arc::clone(&staged));
         let config = RaftConfig {
             bootstrap: Some([(ME, member)].into()),
             heartbeat: Duration::from_millis(10),
             election: (Duration::from_millis(20), Duration::from_millis(40)),
             log: LogConfig { segment: 2048, background: false, ..LogConfig::default() },
-            compaction: Compaction { after: 1 << 30, keep: 300, most: 3000 },
+            compaction: Compaction {
+                trigger_bytes: 1 << 30,
+                keep_bytes: 300,
+                keep_bytes_max: 3000,
+            },
             on_fatal: Arc::new(|_| {}),
             ..RaftConfig::new(ME, directory.join("raft"))
         };

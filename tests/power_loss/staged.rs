@@ -36,13 +36,15 @@ fn content(number: usize) -> Vec<u8> {
 
 fn open(directory: &Path) -> Arc<dyn StagedFiles> {
     Arc::new(
-        StagedDirectory::open(&directory.join("staged")).expect("it opens").keeping(Duration::ZERO),
+        StagedDirectory::open(&directory.join("staged"))
+            .expect("it opens")
+            .with_retention(Duration::ZERO),
     )
 }
 
 fn put(files: &Arc<dyn StagedFiles>, number: usize, notes: &mut dyn FnMut(Note)) -> StagedName {
     let name = stage(files, &content(number)).unwrap();
-    assert!(files.has(name.sha256, name.len));
+    assert!(files.confirm_and_retain(name.sha256, name.len));
     notes(Note::There(number));
     name
 }
@@ -83,7 +85,7 @@ impl Subject for Staged {
         for number in 0..9 {
             let bytes = content(number);
             let name = stage_name(&bytes);
-            let has = files.has(name.sha256, name.len);
+            let has = files.confirm_and_retain(name.sha256, name.len);
             let named = there.get(&number).copied().unwrap_or(false);
             assert!(has || !named, "file {number} is gone");
             if has {
@@ -96,7 +98,7 @@ impl Subject for Staged {
             // A file that exists is trusted, so an entry may refer to it now.
             for number in 0..9 {
                 let name = stage_name(&content(number));
-                if files.has(name.sha256, name.len) {
+                if files.confirm_and_retain(name.sha256, name.len) {
                     notes(Note::There(number));
                 }
             }

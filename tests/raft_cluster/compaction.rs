@@ -5,7 +5,8 @@ use litefs_py_raft::Compaction;
 
 use crate::world::{World, until};
 
-const SMALL: Compaction = Compaction { after: 1 << 30, keep: 4_000, most: 40_000 };
+const SMALL: Compaction =
+    Compaction { trigger_bytes: 1 << 30, keep_bytes: 4_000, keep_bytes_max: 40_000 };
 
 /// The log is purged only up to what the databases have durably, and a restart finds all data again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -88,7 +89,7 @@ async fn a_node_too_far_behind_gets_a_snapshot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_gets_large_databases() {
     let mut world = World::new(1, 2);
-    world.compaction = Compaction { keep: 1, most: 1, ..SMALL };
+    world.compaction = Compaction { keep_bytes: 1, keep_bytes_max: 1, ..SMALL };
     let (mut world, leader) = world.started().await;
     for name in ["a.db", DatabaseName::TREE, "c.db"] {
         world.write(name, 3_000_000).await;

@@ -94,7 +94,7 @@ async fn without_a_quorum_no_proposal_succeeds() {
     assert!(timeout(Duration::from_millis(500), proposed).await.is_err());
     assert!(world.node(leader).read_index(Duration::from_millis(200)).await.is_err());
     until("an old quorum", || async {
-        let age = world.node(leader).quorum_age();
+        let age = world.node(leader).acknowledged_heartbeat_age();
         age.is_none_or(|age| age > Duration::from_millis(500)).then_some(())
     })
     .await;

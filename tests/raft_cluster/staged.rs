@@ -11,7 +11,7 @@ use crate::world::{World, until};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn followers_fetch_staged_files() {
     let mut world = World::new(3, 3);
-    world.compaction = Compaction { after: 1 << 30, keep: 1, most: 1 };
+    world.compaction = Compaction { trigger_bytes: 1 << 30, keep_bytes: 1, keep_bytes_max: 1 };
     let (mut world, leader) = world.started().await;
     let bytes: Vec<u8> = (0..5_000_000_u32).map(|i| (i / 1000) as u8).collect();
     let term = world.node(leader).leadership().borrow().term;
@@ -29,7 +29,7 @@ async fn followers_fetch_staged_files() {
     world.converged(leader).await;
     for running in world.running.values() {
         assert_eq!(running.replica.databases().into_values().next().unwrap().bytes, bytes);
-        assert!(running.staged.has(name.sha256, name.len));
+        assert!(running.staged.confirm_and_retain(name.sha256, name.len));
     }
 
     // The file is removed with the last entry that refers to it.
@@ -39,7 +39,7 @@ async fn followers_fetch_staged_files() {
     world.converged(leader).await;
     until("the staged file gone", || async {
         world.node(leader).compact().await.unwrap();
-        (!world.running[&leader].staged.has(name.sha256, name.len)).then_some(())
+        (!world.running[&leader].staged.confirm_and_retain(name.sha256, name.len)).then_some(())
     })
     .await;
 
@@ -53,7 +53,8 @@ async fn followers_fetch_staged_files() {
 /// that node.
 async fn large_commit_without_a_node() -> (World, NodeId, NodeId) {
     let mut world = World::new(3, 3);
-    world.compaction = Compaction { after: 40_000, keep: 10_000, most: 80_000 };
+    world.compaction =
+        Compaction { trigger_bytes: 40_000, keep_bytes: 10_000, keep_bytes_max: 80_000 };
     // The purge comes earlier, so it has to leave the file.
     world.retention = Duration::from_secs(3);
     let (mut world, leader) = world.started().await;

@@ -126,7 +126,7 @@ impl World {
         })
         .await;
         for id in ids {
-            self.node(id).begin().await.unwrap();
+            self.node(id).allow_campaigning().await.unwrap();
         }
         let leader = self.leader().await;
         self.converged(leader).await;
@@ -145,7 +145,7 @@ impl World {
 
     pub async fn start(&mut self, id: NodeId) {
         self.start_held(id).await;
-        self.node(id).begin().await.unwrap();
+        self.node(id).allow_campaigning().await.unwrap();
     }
 
     async fn start_held(&mut self, id: NodeId) {
@@ -160,7 +160,9 @@ impl World {
         .unwrap();
         let directory = self.directories[&id].path();
         let staged: Arc<dyn StagedFiles> = Arc::new(
-            StagedDirectory::open(&directory.join("staged")).unwrap().keeping(self.retention),
+            StagedDirectory::open(&directory.join("staged"))
+                .unwrap()
+                .with_retention(self.retention),
         );
         let durable = self.durable.get(&id).cloned().unwrap_or_default();
         let replica = TestReplica::new(durable, Arc::clone(&staged));
@@ -170,8 +172,8 @@ impl World {
         let newcomer = self.newcomers.remove(&id);
         let config = RaftConfig {
             bootstrap: (newcomer && id.0 == 1).then_some(members),
-            newcomer,
-            waits: true,
+            has_new_id: newcomer,
+            defers_campaigning: true,
             peers: others,
             // A thread that prepares files would outlive its node.
             log: LogConfig { segment: 1 << 16, background: false, ..LogConfig::default() },

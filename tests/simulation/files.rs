@@ -18,8 +18,8 @@ use futures::executor::block_on;
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::Access;
 use litefs_py_files::{
-    Entry, FileError, FileInstance, Files, Holder, Lease, LockRequest, Locker, NewEntry, Opener,
-    Permissions, ROOT, RenameMode, RequestId, Timing, WriteMode,
+    Entry, FileError, FileInstance, Files, Holder, LeaseTiming, LockRequest, Locker, NewEntry,
+    Opener, Permissions, ROOT, RenameMode, RequestId, Timing, WriteMode,
 };
 
 use crate::app::{self, COUNTS, add};
@@ -33,7 +33,7 @@ pub const PERMISSIONS: Permissions = Permissions { mode: libc::S_IFREG | 0o644, 
 
 /// Both times are short enough to end during a fault.
 pub const TIMING: Timing = Timing {
-    lease: Lease {
+    lease: LeaseTiming {
         time: Duration::from_millis(1500),
         clock: || Duration::from_nanos(machine().now),
     },
@@ -194,7 +194,7 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
         holder,
         range,
         kind: LockKind::Exclusive,
-        waits: true,
+        is_blocking: true,
         number: app::number(),
         thread: UNSEEN,
     };

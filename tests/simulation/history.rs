@@ -221,7 +221,7 @@ impl History {
         let request = RequestId { number: app::number(), is_resent: false };
         let new = NewEntry { permissions: PERMISSIONS, target: Vec::new(), request };
         let handle = app::number();
-        match block_on(files.creator.create_ahead(
+        match block_on(files.creator.create_uncommitted(
             (self.directory, name.as_bytes()),
             &new,
             (handle, Opener::default()),

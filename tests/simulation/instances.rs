@@ -149,7 +149,10 @@ impl Guard {
         self.up.files.epochs.fence_directory(NAME).ok()?;
         let first = self.up.databases.fence_directory(NAME);
         let after = self.take(application.index, Step::Grant(first))?;
-        after.grant.filter(|_| after.grants == application.grants + 1).map(|grant| grant.epoch)
+        after
+            .grant
+            .filter(|_| after.grant_count == application.grant_count + 1)
+            .map(|grant| grant.epoch)
     }
 
     fn make(&self, parent: FileId, path: &str, kind: u32) -> Option<Entry> {
@@ -211,7 +214,7 @@ impl Guard {
             last_step: 0,
             is_behind: !app::chance().one_in(3),
             unsynced: [unsynced("web/even.db")?, unsynced("web/odd.db")?],
-            gate: self.up.databases.shared().pending.open(epoch).ok()?,
+            gate: self.up.databases.shared().pending.begin_counting_epoch(epoch).ok()?,
             runtime: self.up.runtime.clone(),
         };
         let found = history.read(files, &instance.connection)?;

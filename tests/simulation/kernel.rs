@@ -129,7 +129,7 @@ impl Kernel {
         let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
         let cache = Arc::clone(caches.entry(files.slot()).or_default());
         drop(caches);
-        files.use_cache(Arc::clone(&cache) as Arc<dyn KernelCache>);
+        files.set_kernel_cache(Arc::clone(&cache) as Arc<dyn KernelCache>);
         cache
     }
 
@@ -278,7 +278,7 @@ impl Process {
         let look_up = move |files: &Arc<dyn DatabaseFiles>| {
             // As on the mount, a lookup beside the database proves that the process sees its directory.
             if kind != FileKind::Database && files.unproven_processes().contains(&pid) {
-                files.prove_reach(pid);
+                files.note_directory_lookup(pid);
             }
             files.exists(kind)
         };
@@ -449,7 +449,7 @@ impl Process {
     ) {
         self.step();
         let request = self.request(handle, LockFile::Shm, 0, 1, LockKind::Shared);
-        if let Ok(Some(file)) = self.gets(move |files| files.lock_cache(request)) {
+        if let Ok(Some(file)) = self.gets(move |files| files.create_lock_cache(request)) {
             self.lock_caches.lock().unwrap().insert(handle.0, map(&file));
         }
     }

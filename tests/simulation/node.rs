@@ -22,8 +22,8 @@ use litefs_py_mesh::{HandlerError, Purpose, RpcHandler};
 use litefs_py_node::wiring::{self, Wiring};
 use litefs_py_raft::links::{Links, Stream};
 use litefs_py_raft::{
-    Applied, Compaction, IncomingDatabase, LogConfig, Member, Offered, Pages, RaftConfig,
-    RaftError, RaftHandlers, RaftNode, Replica,
+    Applied, Compaction, IncomingDatabase, LogConfig, Member, OutgoingDatabase, PageReader,
+    RaftConfig, RaftError, RaftHandlers, RaftNode, Replica,
 };
 use litefs_py_store::StoreError;
 use tokio::runtime::{Builder, Handle};
@@ -189,14 +189,15 @@ impl Group for SimGroup {
         self.raft.get().is_some_and(|raft| raft.works_alone())
     }
 
-    fn reaches(&self, _: NodeId) -> bool {
+    fn can_reach(&self, _: NodeId) -> bool {
         true
     }
 
-    fn in_touch(&self) -> bool {
+    fn has_quorum_contact(&self) -> bool {
         self.raft.get().is_some_and(|raft| {
             let leads = raft.leadership().borrow().is_leader;
-            !leads || raft.quorum_age().is_some_and(|age| age < Duration::from_secs(3))
+            !leads
+                || raft.acknowledged_heartbeat_age().is_some_and(|age| age < Duration::from_secs(3))
         })
     }
 
@@ -283,16 +284,16 @@ impl Replica for Observed {
         self.databases.make_durable(up_to)
     }
 
-    fn offer(
+    fn open_for_sending(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> io::Result<Offered> {
-        self.databases.offer(name, incarnation, at_least)
+    ) -> io::Result<OutgoingDatabase> {
+        self.databases.open_for_sending(name, incarnation, at_least)
     }
 
-    fn open_local_pages(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
+    fn open_local_pages(&self, name: &DatabaseName) -> Option<Box<dyn PageReader>> {
         self.databases.open_local_pages(name)
     }
 
@@ -300,8 +301,8 @@ impl Replica for Observed {
         self.databases.is_at(name, incarnation, position)
     }
 
-    fn note_snapshot_sent(&self) {
-        self.databases.note_snapshot_sent();
+    fn note_snapshot_begun(&self) {
+        self.databases.note_snapshot_begun();
     }
 
     fn install_snapshot(
@@ -355,7 +356,7 @@ async fn compare_with_log(sim: Arc<Sim>, up: Up) {
     loop {
         tokio::time::sleep(COMPARISON_INTERVAL).await;
         let node = up.clone();
-        let compare = move || node.databases.compare_with_log(&node.raft.state());
+        let compare = move || node.databases.close_databases_of_other_history(&node.raft.state());
         let names = tokio::task::spawn_blocking(compare).await.unwrap_or_default();
         let mut ledger = sim.ledger.lock().unwrap();
         ledger.contradicting.retain(|(_, node)| *node != up.life.node);

@@ -54,7 +54,7 @@ pub fn begin(up: &Up) {
                 } else if membership.witness.is_none() && raft.state().witness().is_none() {
                     let witness =
                         WitnessRegistration { id: 1, address: "w".into(), token: String::new() };
-                    let _added = raft.change_registry(Change::Witness(Some(witness))).await;
+                    let _added = raft.change_registry(Change::SetWitness(Some(witness))).await;
                 }
                 let _adjusted = raft.adjust_witness("simulation").await;
             };

@@ -555,11 +555,11 @@ fn serving_begins_while_entries_still_arrive() {
         while !serves {
             serves = database.begin_to_serve().unwrap();
         }
-        assert!(database.state().shows(half) && !database.state().shows(all));
+        assert!(database.state().is_visible(half) && !database.state().is_visible(all));
         assert!(!newcomer.databases.visibility().delay().is_zero(), "something waits to be shown");
         newcomer.databases.begin_to_serve().unwrap();
-        assert!(!database.state().shows(all), "it waited for the rest");
-        eventually("the rest is applied, too", || database.state().shows(all));
+        assert!(!database.state().is_visible(all), "it waited for the rest");
+        eventually("the rest is applied, too", || database.state().is_visible(all));
         assert!(newcomer.databases.visibility().delay().is_zero());
         assert_eq!(database.store().head(), cluster.database(1, "app.db").store().head());
     });

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use litefs_py_base::hex;
-use litefs_py_guard::belongs_to_the_machine;
 use litefs_py_guard::compose::{Layout, Model, PROJECT_DIRECTORY};
 use litefs_py_guard::gaps::is_database;
+use litefs_py_guard::is_machine_specific;
 use litefs_py_guard::observation::{is_interpreter, path_in};
 use litefs_py_guard::payload::{Payload, PayloadKind};
 use litefs_py_guard::places::{Choices, is_runtime_file};
@@ -35,8 +35,7 @@ pub struct CodeFingerprint {
     /// of an update that changes nothing visible, or that has a new `--app-version`. Such an update stores its own
     /// growing number here, and others inherit the value, which starts at 0.
     #[serde(rename = "unseen_revision")]
-    // RENAME unseen_revision -> last_unhashed_deploy
-    pub unseen_revision: u64,
+    pub last_unhashed_deploy: u64,
 }
 
 /// Where code is.
@@ -113,7 +112,7 @@ fn code_paths_in(command_line: &str, is_data: &dyn Fn(&Path) -> bool) -> BTreeSe
 
 /// Whether this is a directory that may hold code. Those for settings, devices, temporary files, logs and caches do not.
 fn may_have_code(directory: &Path) -> bool {
-    directory.is_dir() && !belongs_to_the_machine(directory) && !directory.starts_with("/etc")
+    directory.is_dir() && !is_machine_specific(directory) && !directory.starts_with("/etc")
 }
 
 /// The replicated folders of a Compose project that only *jobs* mount. A job is a service whose successful completion
@@ -130,20 +129,21 @@ fn folders_of_jobs(model: &Model, layout: &Layout) -> BTreeSet<PathBuf> {
         layout.moved.iter().partition(|volume| jobs.contains(&volume.service));
     let is_shared = |folder: &Path| {
         other_volumes.iter().any(|other| {
-            folder.starts_with(&other.place.directory) || other.place.directory.starts_with(folder)
+            folder.starts_with(&other.place.path_on_mount)
+                || other.place.path_on_mount.starts_with(folder)
         })
     };
     // Only folders from the project's own directory count, and no named volumes.
-    let folders = volumes_of_jobs.into_iter().map(|volume| volume.place.directory.clone());
+    let folders = volumes_of_jobs.into_iter().map(|volume| volume.place.path_on_mount.clone());
     folders.filter(|folder| folder.starts_with(PROJECT_DIRECTORY) && !is_shared(folder)).collect()
 }
 
 /// Whether a path on a command line holds data, and so no code: it is on the mount, will be replicated, or is local.
 fn is_data(path: &Path, settings: &Settings, payload: &Payload) -> bool {
-    let mut replicated = payload.places.iter().filter_map(|place| place.original.as_ref());
+    let mut replicated = payload.places.iter().filter_map(|place| place.usual_path.as_ref());
     path.starts_with(&settings.mount)
         || replicated.any(|top| path.starts_with(top))
-        || is_local_data(path, &settings.choices)
+        || is_local_data(path, &settings.path_choices)
 }
 
 /// Whether a path holds data that the user has left to each machine. With `--local /srv/shop`, that directory does, and
@@ -183,13 +183,13 @@ impl CodeFingerprint {
     /// Finds the code of an application, without hashing it.
     pub(super) fn paths_in(settings: &Settings, payload: &Payload) -> BTreeSet<PathBuf> {
         let is_data = |path: &Path| is_data(path, settings, payload);
-        match (&payload.kind, payload.plan.as_deref()) {
+        match (&payload.kind, payload.compose_layout.as_deref()) {
             (PayloadKind::Command(words), _) => {
                 code_paths_in(&words.join(" ".as_ref()).to_string_lossy(), &is_data)
             }
             (PayloadKind::Units(units), _) => code_paths_of_units(units, &is_data),
             (PayloadKind::Compose(_), Some((model, layout))) => {
-                code_paths_of_project(model, layout, &settings.choices)
+                code_paths_of_project(model, layout, &settings.path_choices)
             }
             (PayloadKind::Compose(_), None) => BTreeSet::new(),
         }
@@ -201,7 +201,7 @@ impl CodeFingerprint {
             let hash = hash_of(&path, data);
             (path, hash)
         };
-        Self { paths: paths.into_iter().map(hashed).collect(), unseen_revision: 0 }
+        Self { paths: paths.into_iter().map(hashed).collect(), last_unhashed_deploy: 0 }
     }
 
     /// Says why a rollback from the definition with the `later` code to the one with this code would not run this code
@@ -222,7 +222,7 @@ impl CodeFingerprint {
         if let Some((path, _)) = self.paths.iter().find(has_changed) {
             return Some(format!("{} has changed", data.join(path).display()));
         }
-        (self.unseen_revision != later.unseen_revision)
+        (self.last_unhashed_deploy != later.last_unhashed_deploy)
             .then(|| "an update has deployed other code at the same path".to_owned())
     }
 }

@@ -16,7 +16,7 @@ use super::host_resources::HostResources;
 use litefs_py_guard::address::AddressSpec;
 use litefs_py_guard::compose::Invocation;
 use litefs_py_guard::compose::config::Config;
-use litefs_py_guard::isolation::Origin;
+use litefs_py_guard::isolation::CloneSpec;
 use litefs_py_guard::mode::Mode;
 use litefs_py_guard::needs::Need;
 use litefs_py_guard::observation::{Observed, list};
@@ -32,8 +32,7 @@ pub struct Definition {
     pub node: String,
     /// The options as the user gave them, with absolute paths.
     #[serde(rename = "given")]
-    // RENAME given -> given_options
-    pub given: Options,
+    pub given_options: Options,
     /// The options with which the guards run: the given ones, completed by all that was derived on the first machine.
     pub options: Options,
     /// The command line, which is empty for systemd units and for a Compose project.
@@ -48,28 +47,27 @@ pub struct Definition {
     pub observed: Option<Observed>,
     /// For a clone, this names the application that it was copied from, and says how it is isolated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub origin: Option<Origin>,
+    pub origin: Option<CloneSpec>,
     /// Hashes of the programs that each machine provides itself. Only updates and rollbacks read them. A definition that
     /// litefs-py 0.5 has made has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "code")]
-    // RENAME code -> code_fingerprint
-    pub code: Option<CodeFingerprint>,
+    pub code_fingerprint: Option<CodeFingerprint>,
 }
 
 impl Definition {
-    pub fn new(node: &str, given: Options, command: Vec<String>) -> Self {
-        let options = given.clone();
+    pub fn new(node: &str, given_options: Options, command: Vec<String>) -> Self {
+        let options = given_options.clone();
         Self {
             node: node.to_owned(),
-            given,
+            given_options,
             options,
             command,
             places: Vec::new(),
             project: None,
             observed: None,
             origin: None,
-            code: None,
+            code_fingerprint: None,
         }
     }
 
@@ -86,8 +84,7 @@ impl Definition {
     }
 
     /// Whether it is a command without any replicated directory or file, so that a machine has no paths to take over.
-    // RENAME is_plain -> is_command_without_places
-    pub fn is_plain(&self) -> bool {
+    pub fn is_command_without_places(&self) -> bool {
         !self.command.is_empty() && self.places.is_empty()
     }
 
@@ -107,11 +104,11 @@ impl Definition {
         // An archive's id is the hash of its content.
         let archive_id =
             |definition: &Self| definition.project.as_ref().map(|project| project.archive.clone());
-        let has_same_code = match (&self.code, &other.code) {
+        let has_same_code = match (&self.code_fingerprint, &other.code_fingerprint) {
             (Some(code), Some(other_code)) => code.paths == other_code.paths,
             _ => true,
         };
-        self.given == other.given
+        self.given_options == other.given_options
             && self.command == other.command
             && archive_id(self) == archive_id(other)
             && has_same_code
@@ -121,7 +118,7 @@ impl Definition {
     /// has overwritten them. Returns `None` if it would. `data` is the application's directory.
     pub fn why_code_is_replaced(&self, later: &Self, data: &Path) -> Option<String> {
         let [code, later_code] =
-            [self, later].map(|definition| definition.code.clone().unwrap_or_default());
+            [self, later].map(|definition| definition.code_fingerprint.clone().unwrap_or_default());
         code.why_replaced(&later_code, data)
     }
 
@@ -190,7 +187,7 @@ impl Definition {
     #[must_use]
     pub fn with_address(&self, address: Option<AddressSpec>, interface: Option<&str>) -> Self {
         let mut changed = self.clone();
-        for options in [&mut changed.given, &mut changed.options] {
+        for options in [&mut changed.given_options, &mut changed.options] {
             options.address = address;
             options.interface = interface.map(str::to_owned);
         }
@@ -203,7 +200,7 @@ impl Definition {
     /// Replaces the IP address `old` wherever a port is bound to it. `None` means all addresses of the machine.
     fn rebind(&mut self, old: IpAddr, new: Option<IpAddr>) {
         // The addresses of `--listen`.
-        for endpoint in self.given.listen.iter_mut().chain(&mut self.options.listen) {
+        for endpoint in self.given_options.listen.iter_mut().chain(&mut self.options.listen) {
             if endpoint.ip() == Some(old) {
                 endpoint.set_ip(new);
             }

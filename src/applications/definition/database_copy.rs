@@ -20,7 +20,7 @@ use litefs_py_base::parallel::in_parallel;
 use litefs_py_guard::gaps::is_database;
 use litefs_py_guard::tree::BLOCK_BYTES;
 use litefs_py_store::{
-    DatabaseHeader, LaterPagesChecksum, PageWriter, SqliteFile, SqliteFileError,
+    ChecksumWithoutPage1, DatabaseHeader, PageWriter, SqliteFile, SqliteFileError,
 };
 
 /// Only databases above this size are converted in advance. A smaller one is converted in an instant.
@@ -53,7 +53,7 @@ pub(super) struct DatabaseCopy {
 #[derive(PartialEq)]
 struct Fingerprint {
     first_page: Vec<u8>,
-    checksum: LaterPagesChecksum,
+    checksum: ChecksumWithoutPage1,
 }
 
 /// The hashes and the checksum from one reading of the whole original.
@@ -64,7 +64,7 @@ struct Scan {
     header: DatabaseHeader,
     block_hashes: Vec<u64>,
     /// The checksum of all pages after the first.
-    checksum: LaterPagesChecksum,
+    checksum: ChecksumWithoutPage1,
 }
 
 /// Reads `bytes` bytes at `offset`, or fewer if the database ends first.
@@ -91,13 +91,13 @@ impl Scan {
                 bytes.chunks(BLOCK_BYTES).map(|block| hasher.hash_one(block)).collect();
             io::Result::Ok((
                 hashes,
-                LaterPagesChecksum::from_pages(header.page_size, *offset, &bytes),
+                ChecksumWithoutPage1::from_pages(header.page_size, *offset, &bytes),
             ))
         };
         let threads = available_parallelism().map_or(1, NonZero::get);
         let segments = in_parallel(threads, &offsets, read_segment).ok()?;
         let checksum =
-            segments.iter().fold(LaterPagesChecksum::NONE, |all, (_, sum)| all.combine(*sum));
+            segments.iter().fold(ChecksumWithoutPage1::NONE, |all, (_, sum)| all.combine(*sum));
         let block_hashes = segments.into_iter().flat_map(|(hashes, _)| hashes).collect();
         Some(Self { file, first_page, header, block_hashes, checksum })
     }

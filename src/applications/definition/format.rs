@@ -62,7 +62,7 @@ mod tests {
     fn a_definition_of_format_1_has_no_observation() {
         let definition = decode(format!(r#"{{"format":1,{FIELDS}}}"#).as_bytes()).unwrap();
         assert!(matches!(definition.mode(), Mode::Defined));
-        assert!(definition.given.keep_running);
+        assert!(definition.given_options.keep_running);
         assert_eq!(definition.project.unwrap().images[0].reference, "a@sha256:0");
     }
 

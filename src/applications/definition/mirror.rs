@@ -259,8 +259,7 @@ impl Mirror {
 
     /// Like [`Self::pass`], for when nothing writes any more. A converted database that does not match its original even
     /// then, for example because that has a hot journal, is copied again as ordinary files.
-    // RENAME last_pass -> final_pass
-    pub fn last_pass(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
+    pub fn final_pass(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         self.pass(progress)?;
         let inexact: Vec<_> =
             self.converted.extract_if(.., |_, database| !database.copy.is_exact()).collect();
@@ -718,7 +717,7 @@ mod tests {
             set_position(&copy);
             mirror.convert("app.db".as_ref(), &|_, _, _| {}).unwrap();
             assert_eq!(mirror.converted.len(), 1);
-            mirror.last_pass(&|_, _, _| {}).unwrap();
+            mirror.final_pass(&|_, _, _| {}).unwrap();
             assert_eq!(mirror.converted.len(), usize::from(is_intact));
             assert!(fs::read(&copy).unwrap() == fs::read(&original).unwrap());
         }

@@ -38,7 +38,7 @@ mod transfer;
 mod undo_plan;
 
 pub use adoption::{Adoption, AdoptionOptions, InitialContent};
-pub use capture::{Capture, Pull, provide_images};
+pub use capture::{ProjectBundle, Pull, provide_images};
 pub use cloning::{CloneOptions, ClonePair, Cloning};
 pub use code::CodeFingerprint;
 pub use content::{Definition, ProjectCopy};
@@ -50,4 +50,4 @@ pub use mirror::{Progress, copy_all};
 pub use store::Store;
 pub use transfer::Transfer;
 pub(crate) use transfer::catch_up;
-pub use undo_plan::{StoredUndoPlan, Successor, UndoPlan};
+pub use undo_plan::{AdditionReached, StoredUndoPlan, UndoPlan};

@@ -185,7 +185,9 @@ impl Original {
                 let Some(container) = containers.running().next() else { return Ok(None) };
                 let successors =
                     ProjectContainers::find(docker, container.label("project")).await?;
-                if let Some(changed_setting) = containers.first_change(&successors, hostnames) {
+                if let Some(changed_setting) =
+                    containers.first_difference_from_successor(&successors, hostnames)
+                {
                     return Ok(Some(changed_setting));
                 }
                 let was_running = |copy: &&KeptContainer| {
@@ -259,5 +261,5 @@ fn first_lost_file(
 fn main_uid(units: &Units) -> Option<u32> {
     let uid = Process::from_pid(units.main_state().ok()?.pid)?.uid;
     // A uid without an account may be that of a `DynamicUser`, which can differ at the next start.
-    Accounts::users().numbered(uid).map(|_| uid)
+    Accounts::users().translatable(uid).map(|_| uid)
 }

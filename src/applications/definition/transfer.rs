@@ -105,8 +105,8 @@ impl Transfer {
         }
         for (number, place) in places.iter().enumerate() {
             // `original` is where this machine has the files so far. A place without one has nothing to mirror.
-            let Some(original) = &place.original else { continue };
-            let target = data.join(&place.directory);
+            let Some(original) = &place.usual_path else { continue };
+            let target = data.join(&place.path_on_mount);
             remove_all(&target).map_err(failed("remove", &target))?;
             let mirror = Mirror::new(&place.label, original, &partial.join(number.to_string()));
             place_copies.push(PlaceCopy { mirror, target });
@@ -153,7 +153,7 @@ impl Transfer {
 
     /// Copies what has changed, and renames the copies to their final paths. The application has to be stopped.
     pub(super) fn complete(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
-        self.place_copies.iter_mut().try_for_each(|copy| copy.mirror.last_pass(progress))?;
+        self.place_copies.iter_mut().try_for_each(|copy| copy.mirror.final_pass(progress))?;
         // The application has stopped, so no process at all may still be writing to an original.
         let originals = self.place_copies.iter().flat_map(|copy| copy.mirror.entries());
         check_unwritten(&originals.map(FileId::from_metadata).collect(), &[])?;

@@ -77,15 +77,12 @@ pub(super) enum RestartPlan {
 
 /// How far an addition had got when it was undone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Successor -> AdditionReached
-pub enum Successor {
+pub enum AdditionReached {
     /// The original's units or containers were only stopped.
-    // RENAME None -> Stopped
-    None,
+    Stopped,
     /// The cluster had installed the application, and has removed it again. That has disabled its units, or replaced its
     /// containers.
-    // RENAME Removed -> Installed
-    Removed,
+    Installed,
 }
 
 /// An [`UndoPlan`] in a file, with an exclusive lock on the file, so that only one process acts on it.
@@ -120,7 +117,7 @@ impl UndoPlan {
     pub fn restart_original(
         &self,
         application: &str,
-        reached: Successor,
+        reached: AdditionReached,
     ) -> Result<bool, GuardError> {
         self.restart
             .run(application, reached)
@@ -178,11 +175,11 @@ impl StoredUndoPlan {
 impl RestartPlan {
     /// Starts the original again. Returns whether the application itself had been running, so false if nothing or only a
     /// socket or timer unit was active.
-    pub fn run(&self, application: &str, reached: Successor) -> io::Result<bool> {
+    pub fn run(&self, application: &str, reached: AdditionReached) -> io::Result<bool> {
         match self {
             Self::Nothing => Ok(false),
             Self::Units { active, starters, was_running } => {
-                if reached == Successor::Removed {
+                if reached == AdditionReached::Installed {
                     for starter in starters {
                         systemctl(&["enable", "--", starter])?;
                     }
@@ -194,7 +191,7 @@ impl RestartPlan {
                     .try_for_each(|unit| systemctl(&["start", "--", unit]).map(drop))?;
                 Ok(*was_running)
             }
-            Self::Project { invocation, services, .. } if reached == Successor::None => {
+            Self::Project { invocation, services, .. } if reached == AdditionReached::Stopped => {
                 tool::output(invocation.command().arg("start").args(services)).map(|_| true)
             }
             // The original containers are gone. Create them again, restore their files, and only then start them.

@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, STOP_TIMEOUT};
+use crate::cluster::{AppContext, STOP_TIMEOUT};
 use crate::definition::Definition;
 use crate::error::Error;
 use litefs_py_api::requests::ListApplications;
@@ -47,13 +47,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tells the cluster that this machine has the images of the definition that is offered for an application.
 /// Each machine sends this step, so the cluster accepts it from others than the operation's worker too.
-pub fn report_fetched(cluster: &Cluster<'_>) -> Result<(), Error> {
+pub fn report_fetched(cluster: &AppContext<'_>) -> Result<(), Error> {
     Worker::new(cluster).send(Action::Fetched, None).map(drop)
 }
 
 /// An operation of which this process is the worker. If it is dropped before its pause, it leaves no trace.
 pub struct Operation<'a> {
-    pub(crate) cluster: &'a Cluster<'a>,
+    pub(crate) cluster: &'a AppContext<'a>,
     worker: Worker,
     lease: Arc<Lease>,
     /// The number of the release that the operation makes.
@@ -67,7 +67,7 @@ impl<'a> Operation<'a> {
     /// the caller saw it when it made its plan, so that the cluster can refuse an outdated plan. `software` names what
     /// the application runs now, for the history.
     pub(crate) fn begin(
-        cluster: &'a Cluster<'a>,
+        cluster: &'a AppContext<'a>,
         kind: ReleaseKind,
         revision: Option<u64>,
         software: &str,
@@ -78,7 +78,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Becomes the worker of an operation, by an action that begins one or takes one over.
-    fn become_worker(cluster: &'a Cluster<'a>, action: Action) -> Result<Self, Error> {
+    fn become_worker(cluster: &'a AppContext<'a>, action: Action) -> Result<Self, Error> {
         let worker = Worker::new(cluster);
         let Some(status) = worker.send(action, None)?.operation else {
             return Err(Error::TryAgain("the operation has ended at once; try again".to_owned()));

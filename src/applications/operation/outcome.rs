@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::worker::LEASE;
 use super::{Operation, POLL_INTERVAL};
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::error::Error;
 use crate::local_copy::PlainCopy;
 use crate::revert;
@@ -129,7 +129,7 @@ impl<'a> Operation<'a> {
 
     /// After the new release was taken back because of `why`, waits for the earlier one, and prints how it does.
     fn await_earlier_release(&self, why: String) -> Result<StartOutcome, Error> {
-        let Cluster { observer, app_name: name, .. } = self.cluster;
+        let AppContext { observer, app_name: name, .. } = self.cluster;
         let state = self.await_settled()?;
         match self.application()? {
             Some(application) if application.is_halted => {
@@ -174,7 +174,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Takes over an operation whose command has died, and reverts its data.
-    pub fn revert_abandoned(cluster: &'a Cluster<'a>) -> Result<(), Error> {
+    pub fn revert_abandoned(cluster: &'a AppContext<'a>) -> Result<(), Error> {
         let operation = Self::become_worker(cluster, Action::Claim)?;
         if let Some(status) = cluster.history()?.operation {
             operation.revert_data(&status)?;

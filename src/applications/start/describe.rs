@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::error::Error;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_guard::list;
@@ -60,7 +60,7 @@ pub fn describe_problem(application: &ApplicationStatus) -> Option<String> {
 }
 
 /// What the operator can do about a release that stays although it does not work.
-pub fn advice_on_failed_release(cluster: &Cluster<'_>, release: u64) -> String {
+pub fn advice_on_failed_release(cluster: &AppContext<'_>, release: u64) -> String {
     let name = cluster.app_name;
     let with_data = format!(
         "litefs-py app rollback {name} goes back with the data from before, and discards what was written since"

@@ -13,7 +13,7 @@ mod steadiness;
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, block_on, warnings};
+use crate::cluster::{AppContext, block_on, warnings};
 use crate::definition::Adoption;
 use crate::error::Error;
 use crate::local_copy::PlainCopy;
@@ -35,7 +35,7 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Waits until the new release has passed its first check, or the operation has ended otherwise. For a newly added
 /// application, `original` describes how it ran outside the cluster, and the new instance has to match that.
 pub fn await_start(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     operation: &Operation<'_>,
     original: Option<&Adoption>,
 ) -> Result<StartOutcome, Error> {
@@ -46,7 +46,7 @@ pub fn await_start(
             && phase == OperationPhase::Verifying
         {
             // The health check has passed. Any difference from the original, such as a missing file, is a failure.
-            return block_on(adoption.first_change());
+            return block_on(adoption.first_difference());
         }
         let Some(warning) = blocking_warning(&cluster.status()?, cluster.app_name) else {
             blocked_since = None;
@@ -72,7 +72,7 @@ fn blocking_warning(status: &Status, name: &str) -> Option<String> {
 /// Watches a release that has passed its first check, and waits for its standbys. If it fails now, clients may have
 /// written to it, so nothing is taken back, and the operator chooses. Otherwise the local copy of the earlier data is
 /// removed.
-pub fn confirm_release(cluster: &Cluster<'_>, release: u64) -> Result<Placement, Error> {
+pub fn confirm_release(cluster: &AppContext<'_>, release: u64) -> Result<Placement, Error> {
     let name = cluster.app_name;
     await_steadiness(cluster, |why| {
         let advice = advice_on_failed_release(cluster, release);

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use super::{describe_notes, describe_placement};
-use crate::cluster::{Cluster, warnings};
+use crate::cluster::{AppContext, warnings};
 use crate::definition::SERVICE;
 use crate::error::Error;
 use litefs_py_base::applications::ApplicationStatus;
@@ -31,7 +31,7 @@ pub struct Placement {
 
 /// Waits for the standbys of an application that is running, and describes the result. None of the timeouts is an
 /// error.
-pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
+pub fn await_standbys(cluster: &AppContext<'_>) -> Result<Placement, Error> {
     let status = poll_until_prepared(cluster)?;
     let Some(application) = status.applications.iter().find(|it| it.name == cluster.app_name)
     else {
@@ -42,7 +42,7 @@ pub fn await_standbys(cluster: &Cluster<'_>) -> Result<Placement, Error> {
 }
 
 /// Gives the other machines time to get ready, and returns the last status.
-fn poll_until_prepared(cluster: &Cluster<'_>) -> Result<Status, Error> {
+fn poll_until_prepared(cluster: &AppContext<'_>) -> Result<Status, Error> {
     let name = cluster.app_name;
     let is_complete = |status: &Status, application: Option<&ApplicationStatus>| {
         // A warning can stay for a moment after its cause is gone, so this waits for the warnings to clear too.
@@ -73,7 +73,7 @@ fn poll_until_prepared(cluster: &Cluster<'_>) -> Result<Status, Error> {
 
 /// Says where the application runs, and why any other machine is no standby.
 fn describe_standbys(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     status: &Status,
     application: &ApplicationStatus,
 ) -> String {
@@ -101,7 +101,7 @@ fn describe_standbys(
 }
 
 /// Says why a member is no standby, or how to make it one.
-fn advice_for_member(cluster: &Cluster<'_>, status: &Status, member: &str) -> String {
+fn advice_for_member(cluster: &AppContext<'_>, status: &Status, member: &str) -> String {
     if !status.members.iter().any(|it| it.name == member && it.reachable) {
         "it cannot be reached, and gets the definition when it is back".to_owned()
     } else if status.drained.iter().any(|it| it == member) {

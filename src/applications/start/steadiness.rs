@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use super::describe_problem;
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::error::Error;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_guard::STEADY_TIME;
@@ -87,7 +87,7 @@ impl SteadinessCheck {
 
 /// Waits until the application is steady. If it fails instead, `to_error` makes the error from the reason.
 pub fn await_steadiness(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     to_error: impl FnOnce(&str) -> Error,
 ) -> Result<(), Error> {
     await_steady_or(cluster, |_| false, to_error)
@@ -95,7 +95,7 @@ pub fn await_steadiness(
 
 /// Like [`await_steadiness`], but it is enough that the application runs, and has had no trouble so far.
 pub fn await_running(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     to_error: impl FnOnce(&str) -> Error,
 ) -> Result<(), Error> {
     let runs_without_trouble = |application: &ApplicationStatus| {
@@ -107,7 +107,7 @@ pub fn await_running(
 
 /// Polls the status until the application is steady, `is_enough` holds, or it has failed.
 fn await_steady_or(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     is_enough: impl Fn(&ApplicationStatus) -> bool,
     to_error: impl FnOnce(&str) -> Error,
 ) -> Result<(), Error> {

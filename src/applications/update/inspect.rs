@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use super::UpdateRequest;
 use crate::add::{check_ports, settings_here};
-use crate::cluster::{Cluster, block_on};
+use crate::cluster::{AppContext, block_on};
 use crate::definition::{Adoption, AdoptionOptions, Definition, ProjectCopy, Pull, provide_images};
 use crate::error::Error;
 use crate::settings;
@@ -19,12 +19,12 @@ use litefs_py_guard::{Workload, check_address, list};
 
 /// Returns the present definition's options and command with the changes of the command line, as a new definition.
 pub fn apply_arguments(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     args: &UpdateRequest,
     present: &Definition,
 ) -> Result<Definition, Error> {
     // `given` are the options as the user has typed them, without anything that was derived.
-    let mut kept = present.given.clone();
+    let mut kept = present.given_options.clone();
     let mut command = present.command.clone();
     // A new workload replaces the present one entirely.
     if args.common.has_workload() {
@@ -44,7 +44,7 @@ pub fn apply_arguments(
 /// Inspects the application on this machine for the new `definition`. For a Compose project, it first pulls and builds
 /// the images.
 pub fn inspect(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     args: &UpdateRequest,
     present: &Definition,
     definition: &Definition,
@@ -69,13 +69,13 @@ pub fn inspect(
                 *units = known_units.clone();
             }
             let derived = present_settings
-                .choices
+                .path_choices
                 .replicate
                 .iter()
-                .filter(|path| !present.given.replicate.contains(path));
+                .filter(|path| !present.given_options.replicate.contains(path));
             let kept: Vec<_> =
-                derived.filter(|path| !settings.choices.is_local(path)).cloned().collect();
-            settings.choices.replicate.extend(kept);
+                derived.filter(|path| !settings.path_choices.is_local(path)).cloned().collect();
+            settings.path_choices.replicate.extend(kept);
         }
         (Workload::Compose { invocation, .. }, _) => {
             if let Some(project) = &present.project {
@@ -91,7 +91,7 @@ pub fn inspect(
     }
     let adoption_options = AdoptionOptions {
         copies_images: args.common.copies_images,
-        is_as_started: args.as_started,
+        uses_container_images: args.as_started,
         is_forced: args.force,
     };
     block_on(async {
@@ -106,7 +106,7 @@ pub fn inspect(
 /// Completes `invocation`, the arguments for `docker compose`, with those of the present project, unless the command
 /// line has new ones. Fails if the user's files on this machine conflict with an earlier update.
 fn inherit_compose_options(
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     args: &UpdateRequest,
     present_project: &ProjectCopy,
     invocation: &mut Invocation,

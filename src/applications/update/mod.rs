@@ -15,7 +15,7 @@ mod inspect;
 mod rejected_images;
 mod replaced_program;
 
-use crate::cluster::Cluster;
+use crate::cluster::AppContext;
 use crate::definition::{Adoption, Definition};
 use crate::deployment::{Deployed, Deployment, Strategy};
 use crate::error::Error;
@@ -61,7 +61,7 @@ enum DefinitionSource {
 
 /// The plan of an update. Making it changes only this machine's images and its editable copy of the Compose project.
 pub struct Update<'a> {
-    cluster: &'a Cluster<'a>,
+    cluster: &'a AppContext<'a>,
     request: &'a UpdateRequest,
     /// The cluster's record of the definition that runs now, which is `present`.
     approval: Approval,
@@ -72,7 +72,7 @@ pub struct Update<'a> {
 
 impl<'a> Update<'a> {
     /// Makes or finds the new definition, checks it, and chooses between a stop and a rolling update.
-    pub fn plan(cluster: &'a Cluster<'a>, request: &'a UpdateRequest) -> Result<Self, Error> {
+    pub fn plan(cluster: &'a AppContext<'a>, request: &'a UpdateRequest) -> Result<Self, Error> {
         let (approval, present) = cluster.await_current_definition()?;
         let source = if let Some(id) = &request.common.definition {
             DefinitionSource::Stored(Box::new(StoredDefinition::find(
@@ -141,7 +141,7 @@ impl<'a> Update<'a> {
         let Self { cluster, request, present, .. } = self;
         let mut deployment = self.begin_deployment()?;
         cluster.record_app_version(&request.common.given)?;
-        let store = cluster.store();
+        let store = cluster.definition_store();
         cluster.with_step("storing the definition", || {
             adoption.store_project(&store, &mut definition)
         })?;

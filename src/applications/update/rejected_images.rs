@@ -17,7 +17,7 @@ impl Update<'_> {
     ) -> Result<Option<Deployed>, Error> {
         let name = self.cluster.app_name;
         let history = self.cluster.history()?;
-        let store = self.cluster.store();
+        let store = self.cluster.definition_store();
         for release in rejected(&history).rev() {
             let Some(Ok(earlier)) = release.definition.as_ref().map(|id| store.read(id)) else {
                 continue;

@@ -26,7 +26,7 @@ impl Update<'_> {
     /// has `--pull` for a Compose project, takes over started containers, or states this machine's `--app-version`.
     fn may_mean_code(&self, adoption: &Adoption) -> bool {
         let UpdateRequest { common, pull, as_started, .. } = self.request;
-        let is_compose_project = adoption.capture.is_some();
+        let is_compose_project = adoption.bundle.is_some();
         let is_pull = *pull && is_compose_project;
         adoption.has_outside_code() && !is_pull && !as_started && common.given.app_version.is_none()
     }
@@ -38,22 +38,22 @@ fn set_unseen_revision(
     may_mean_code: bool,
     revision: u64,
 ) {
-    let has_new_version = definition.given.app_version.is_some()
-        && definition.given.app_version != present.given.app_version;
+    let has_new_version = definition.given_options.app_version.is_some()
+        && definition.given_options.app_version != present.given_options.app_version;
     let is_unchanged = definition.has_same_input_as(present)
         && definition.image_references() == present.image_references();
-    let inherited = present.code.as_ref().map_or(0, |code| code.unseen_revision);
+    let inherited = present.code_fingerprint.as_ref().map_or(0, |code| code.last_unhashed_deploy);
     let is_replaced = has_new_version || (is_unchanged && may_mean_code);
-    definition.code.get_or_insert_default().unseen_revision =
+    definition.code_fingerprint.get_or_insert_default().last_unhashed_deploy =
         if is_replaced { revision } else { inherited };
 }
 
 /// Whether the new definition differs only by the hashes of its programs (`code`), which one of version 0.5 lacks.
 /// Adding those is not worth a restart.
 pub fn only_adds_program_hashes(definition: &Definition, present: &Definition) -> bool {
-    present.code.is_none()
-        && definition.code.as_ref().is_some_and(|code| code.unseen_revision == 0)
-        && Definition { code: None, ..definition.clone() }.is_same_as(present)
+    present.code_fingerprint.is_none()
+        && definition.code_fingerprint.as_ref().is_some_and(|code| code.last_unhashed_deploy == 0)
+        && Definition { code_fingerprint: None, ..definition.clone() }.is_same_as(present)
 }
 
 #[cfg(test)]

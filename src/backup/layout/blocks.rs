@@ -26,7 +26,7 @@ fn path_of(name: &str) -> String {
 /// The name of a block in the target. If that is encrypted, the name does not show the block's hash, by which somebody
 /// could confirm a guess of its content.
 pub fn block_name(target: &Target, block: &Block) -> String {
-    match target.disguise(&block.file_name()) {
+    match target.keyed_name(&block.file_name()) {
         // The target has a key, and `tag` is a keyed hash of the plain name.
         Some(tag) => format!("{:016x}-{tag}", block.id),
         None => block.file_name(),

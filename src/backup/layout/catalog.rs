@@ -54,8 +54,7 @@ pub struct Summary {
     pub drill: Option<DrillResult>,
     /// When the last drill of all databases ended that found nothing wrong.
     #[serde(rename = "proven_ms")]
-    // RENAME proven_ms -> last_good_drill_ms
-    pub proven_ms: Option<i64>,
+    pub last_good_drill_ms: Option<i64>,
     /// Since when every writer has recorded moments, the restore points that cover all databases.
     pub moments_since_ms: Option<i64>,
     /// Where the members of the cluster listen.
@@ -66,13 +65,11 @@ pub struct Summary {
     pub kept: Vec<KeptState>,
     /// The last midnight for which a leader has tried to add a kept state.
     #[serde(rename = "midnight_ms")]
-    // RENAME midnight_ms -> last_handled_midnight_ms
-    pub midnight_ms: Option<i64>,
+    pub last_handled_midnight_ms: Option<i64>,
     /// The time that counts as the present when the ages of kept states are judged. It is normally that midnight, but
     /// follows a jump of the clocks only slowly, so that wrong clocks cannot expire all states at once.
     #[serde(rename = "expiry_ms")]
-    // RENAME expiry_ms -> retention_clock_ms
-    pub expiry_ms: Option<i64>,
+    pub retention_clock_ms: Option<i64>,
 }
 
 /// How far the drills have read the blocks of large files, which are numbered in the order in which files first used
@@ -183,7 +180,7 @@ impl Catalog {
         match state.stage {
             Stage::Pending => false,
             Stage::Copied => copies.any(|copy| {
-                copy.is_of(state)
+                copy.serves(state)
                     && copy.intact_content().is_none_or(|content| content.lacks_blocks)
             }),
             Stage::Lost => true,
@@ -299,7 +296,7 @@ fn read_revision(target: &Target, number: u64) -> Result<Revision, BackupError> 
     // `decode` verifies the checksum, so `parse` below need not.
     let Format { format } = json_file::decode(target, &name, &json)?;
     if format > FORMAT {
-        return Err(BackupError::Newer { place: target.url_of("") });
+        return Err(BackupError::WrittenByNewerVersion { place: target.url_of("") });
     }
     json_file::parse(target, &name, &json)
 }

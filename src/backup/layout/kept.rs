@@ -75,16 +75,14 @@ pub struct CopyContent {
     pub file: String,
     /// Whether it has all pages, and not only those that differ from the copy before.
     #[serde(rename = "is_whole")]
-    // RENAME is_whole -> is_full_copy
-    pub is_whole: bool,
+    pub is_full_copy: bool,
     /// It could not be read, or builds on a copy that could not. Its files stay, because the storage may get them back.
     pub is_damaged: bool,
     pub page_size: u32,
     pub pages: u32,
     /// Whether it is a copy of the tree, the database of ordinary files, and so has a list of the blocks of large files.
     #[serde(rename = "has_blocks")]
-    // RENAME has_blocks -> uses_blocks
-    pub has_blocks: bool,
+    pub uses_blocks: bool,
     /// Whether a test restore has missed some of those blocks. The files without them can still be restored.
     pub lacks_blocks: bool,
 }
@@ -96,8 +94,7 @@ impl KeptCopy {
     }
 
     /// Whether this copy is the one for that state.
-    // RENAME is_of -> serves
-    pub fn is_of(&self, state: &KeptState) -> bool {
+    pub fn serves(&self, state: &KeptState) -> bool {
         self.from_ms <= state.time_ms && self.until_ms.is_none_or(|ms| state.time_ms < ms)
     }
 }
@@ -112,7 +109,7 @@ impl CopyContent {
     }
 
     pub fn blocks_path(&self) -> Option<String> {
-        self.has_blocks.then(|| format!("{}/{}.blocks", kept_directory(), self.id))
+        self.uses_blocks.then(|| format!("{}/{}.blocks", kept_directory(), self.id))
     }
 
     pub fn paths(&self) -> impl Iterator<Item = String> + use<> {
@@ -129,7 +126,7 @@ pub fn kept_directory() -> String {
 pub fn mark_damaged(chain: &mut [KeptCopy], file: &str) {
     let mut is_base_damaged = false;
     for content in chain.iter_mut().filter_map(|copy| copy.content.as_mut()) {
-        content.is_damaged |= content.file == file || (is_base_damaged && !content.is_whole);
+        content.is_damaged |= content.file == file || (is_base_damaged && !content.is_full_copy);
         is_base_damaged = content.is_damaged;
     }
 }
@@ -137,11 +134,11 @@ pub fn mark_damaged(chain: &mut [KeptCopy], file: &str) {
 /// The index of a copy that no state needs, and that can leave its chain.
 pub fn find_unneeded(chain: &[KeptCopy], states: &[KeptState]) -> Option<usize> {
     (0..chain.len()).find(|index| {
-        let is_needed = states.iter().any(|state| chain[*index].is_of(state));
+        let is_needed = states.iter().any(|state| chain[*index].serves(state));
         // If the next copy has only differences, this one has to be merged into it first, which is impossible if the next
         // one is damaged. A next copy without content has no pages that build on this one.
         let next = chain.get(index + 1).and_then(|next| next.content.as_ref());
-        let can_leave = next.is_none_or(|next| next.is_whole || !next.is_damaged);
+        let can_leave = next.is_none_or(|next| next.is_full_copy || !next.is_damaged);
         !is_needed && can_leave
     })
 }

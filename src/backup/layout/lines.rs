@@ -34,12 +34,10 @@ pub struct LineInfo {
     pub first: Txid,
     /// The transaction of the full copy. It is earlier than `first` if the copy was duplicated from the line before.
     #[serde(rename = "whole")]
-    // RENAME whole -> full_copy_txid
-    pub whole: Txid,
+    pub full_copy_txid: Txid,
     /// When the full copy was made.
     #[serde(rename = "whole_ms")]
-    // RENAME whole_ms -> full_copy_ms
-    pub whole_ms: i64,
+    pub full_copy_ms: i64,
     /// The line reaches at least this far.
     pub position: Position,
     /// Whether a leader is still extending the line, so that it may have files beyond `position`.
@@ -54,8 +52,7 @@ pub struct LineInfo {
     /// Whether this is a line of the tree, the database of ordinary files, in format 2, which keeps large files in
     /// blocks.
     #[serde(rename = "has_blocks")]
-    // RENAME has_blocks -> uses_blocks
-    pub has_blocks: bool,
+    pub uses_blocks: bool,
     /// Whether some of those blocks could not be sent, because the cluster had lost them. Each leader tries them again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_blocks: bool,
@@ -79,8 +76,7 @@ pub struct History {
     /// If this is set, the lines that began before this time have been dropped from `lines`, and their files are still
     /// to be removed.
     #[serde(rename = "given_up_ms")]
-    // RENAME given_up_ms -> remove_before_ms
-    pub given_up_ms: Option<i64>,
+    pub remove_before_ms: Option<i64>,
     /// Its copies for the daily, weekly, monthly and named states, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<KeptCopy>,
@@ -99,17 +95,16 @@ impl History {
     }
 
     /// Whether the oldest line is of no use for a restore to `horizon_ms` or later. The live one stays, whatever its age.
-    // RENAME has_expired -> has_expired_line
-    pub fn has_expired(&self, horizon_ms: i64) -> bool {
+    pub fn has_expired_line(&self, horizon_ms: i64) -> bool {
         self.spans().next().and_then(|(_, until_ms)| until_ms).is_some_and(|ms| ms <= horizon_ms)
     }
 
     /// Drops the lines that have expired.
     pub fn expire(&mut self, horizon_ms: i64) {
-        while self.has_expired(horizon_ms) {
+        while self.has_expired_line(horizon_ms) {
             let line = self.lines.remove(0);
             // A job later removes the files of all lines that began before this time.
-            self.given_up_ms = self.lines.first().map(|next| next.began_ms).or(line.ended_ms);
+            self.remove_before_ms = self.lines.first().map(|next| next.began_ms).or(line.ended_ms);
         }
     }
 }
@@ -154,8 +149,7 @@ pub struct FileName {
 
 impl FileName {
     /// The name of a full copy as of the transaction `last`.
-    // RENAME whole -> full_copy
-    pub fn whole(last: Txid) -> Self {
+    pub fn full_copy(last: Txid) -> Self {
         Self { last, first: Txid(1), level: WHOLE }
     }
 

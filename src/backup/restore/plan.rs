@@ -128,7 +128,7 @@ impl Plan {
         state: &KeptState,
     ) -> Result<Option<Self>, BackupError> {
         let copies = catalog.copies(database);
-        let Some(last) = copies.iter().position(|copy| copy.is_of(state)) else { return Ok(None) };
+        let Some(last) = copies.iter().position(|copy| copy.serves(state)) else { return Ok(None) };
         let Some(content) = &copies[last].content else {
             let why = format!("its copy of {} could not be made", utc(state.time_ms));
             return Err(target.damaged(database.as_str(), why));
@@ -136,7 +136,7 @@ impl Plan {
         // The state needs the last full copy up to its own, and the differences that follow that.
         let mut files = Vec::new();
         for part in copies[..=last].iter().filter_map(|copy| copy.content.as_ref()) {
-            if part.is_whole {
+            if part.is_full_copy {
                 files.clear();
             }
             files.push(part.pages_path());
@@ -165,7 +165,7 @@ impl Plan {
     ) -> Result<Self, BackupError> {
         let directory = line.directory(database);
         // Level 0 is `0000` on S3 and `ltx/0` in a directory, and the line may have been copied from one to the other.
-        let target = &target.for_line(&directory)?;
+        let target = &target.with_level_names_of(&directory)?;
         let files = match files_to_apply(target, &directory, line, wanted) {
             // While the leader adds files, a directory's listing may skip one and show the next (readdir(3)). So a gap
             // is believed only if a second listing has it too.
@@ -220,7 +220,8 @@ pub fn files_to_apply(
         Wanted::Position(txid, _) => Ok(file.last <= txid),
         Wanted::At(ms) => Ok(header_of(target, &file.path(target, directory))?.timestamp_ms <= ms),
     };
-    let mut chain = Chain { files: vec![FileName::whole(line.whole)], end: line.whole };
+    let mut chain =
+        Chain { files: vec![FileName::full_copy(line.full_copy_txid)], end: line.full_copy_txid };
     // The last transaction that the line is known to have, from the catalog or from any file.
     let mut line_end = line.position.txid;
     let mut next_file_connects = false;

@@ -68,8 +68,7 @@ impl Key {
     }
 
     /// Maps a name to a hash that only the holder of the key can compute, for file names that would reveal content.
-    // RENAME disguise -> keyed_name
-    pub fn disguise(&self, name: &str) -> String {
+    pub fn keyed_name(&self, name: &str) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, self.0.as_bytes());
         hex(&hmac::sign(&key, &[b"name", name.as_bytes()].concat()).as_ref()[..16])
     }
@@ -194,8 +193,7 @@ impl<W: Write> Write for Sealer<W> {
 }
 
 /// Reads an encrypted file.
-// RENAME Opener -> Decryptor
-pub struct Opener<R: Read> {
+pub struct Decryptor<R: Read> {
     chunks: R,
     key: LessSafeKey,
     /// The number of the next chunk.
@@ -204,7 +202,7 @@ pub struct Opener<R: Read> {
     chunk: io::Cursor<Vec<u8>>,
 }
 
-impl<R: Read> Opener<R> {
+impl<R: Read> Decryptor<R> {
     /// Prepares to read the content from `offset` on. `header` has the file's first [`HEADER_BYTES`], and `chunks`
     /// begins where [`sealed_range`] says.
     pub fn new(header: &[u8], chunks: R, name: &str, key: &Key, offset: u64) -> io::Result<Self> {
@@ -232,7 +230,7 @@ impl<R: Read> Opener<R> {
     }
 }
 
-impl<R: Read> Read for Opener<R> {
+impl<R: Read> Read for Decryptor<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         // Only a full chunk has a successor. After the short last one, the cursor returns 0.
         if self.chunk.position() == CHUNK_BYTES {
@@ -256,7 +254,8 @@ mod tests {
         let chunks = &file[sealed_range(&(offset..u64::MAX)).start as usize..];
         let header = &file[..HEADER_BYTES as usize];
         let mut content = Vec::new();
-        Opener::new(header, chunks, name, &Key(key.into()), offset)?.read_to_end(&mut content)?;
+        Decryptor::new(header, chunks, name, &Key(key.into()), offset)?
+            .read_to_end(&mut content)?;
         Ok(content)
     }
 

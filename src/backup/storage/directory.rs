@@ -109,7 +109,7 @@ impl Storage for Directory {
         match write(&path, &mut bytes, None, give_name) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                Err(BackupError::NoExclusiveName { path: self.0.clone() })
+                Err(BackupError::NoAtomicCreate { path: self.0.clone() })
             }
             written => written.map(|()| true).map_err(io_at("writing", &path)),
         }

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::bucket::Bucket;
-use super::cipher::{HEADER_BYTES, Key, MAGIC, Opener, Sealer, sealed_range};
+use super::cipher::{Decryptor, HEADER_BYTES, Key, MAGIC, Sealer, sealed_range};
 use super::directory::Directory;
 use super::interface::{ALL, LevelNames, Reader, Storage};
 use super::proxy::{Proxied, Proxy};
@@ -39,8 +39,10 @@ impl Target {
 
     /// Opens a target in a directory that the user may not read. All reads go through the `proxy` to the node, which
     /// owns the files. They are decrypted in this process.
-    // RENAME through -> open_via_proxy
-    pub fn through(settings: &BackupTarget, proxy: Arc<dyn Proxy>) -> Result<Self, BackupError> {
+    pub fn open_via_proxy(
+        settings: &BackupTarget,
+        proxy: Arc<dyn Proxy>,
+    ) -> Result<Self, BackupError> {
         let directory = Directory::from_url(&settings.url)?;
         Self::with_key(Arc::new(Proxied { directory, proxy }), settings)
     }
@@ -60,8 +62,7 @@ impl Target {
     ///
     /// A line has one full copy of a database and its changes, in one subdirectory for each level. Those are named like
     /// `ltx/9` in a directory and like `0009` in a bucket, and a line may have been copied from one kind to the other.
-    // RENAME for_line -> with_level_names_of
-    pub(crate) fn for_line(&self, directory: &str) -> Result<Self, BackupError> {
+    pub(crate) fn with_level_names_of(&self, directory: &str) -> Result<Self, BackupError> {
         // Every line has this level, so its directory has an entry `ltx` or `0009`.
         const FULL_COPY_LEVEL: u8 = 9;
         let entries = self.storage.list(directory, "")?;
@@ -80,8 +81,7 @@ impl Target {
 
     /// The same target, with requests that are retried for minutes. `on_outage` is told about lasting failures.
     #[must_use]
-    // RENAME patient -> with_long_retries
-    pub fn patient(self, on_outage: OutageCallback) -> Self {
+    pub fn with_long_retries(self, on_outage: OutageCallback) -> Self {
         Self { storage: self.storage.patient(on_outage).unwrap_or(self.storage), ..self }
     }
 
@@ -100,9 +100,8 @@ impl Target {
     }
 
     /// Maps a name to one that reveals nothing without the key. Returns `None` if the target has no key.
-    // RENAME disguise -> keyed_name
-    pub(crate) fn disguise(&self, name: &str) -> Option<String> {
-        self.key.as_ref().map(|key| key.disguise(name))
+    pub(crate) fn keyed_name(&self, name: &str) -> Option<String> {
+        self.key.as_ref().map(|key| key.keyed_name(name))
     }
 
     /// Wraps `file` in a writer that encrypts, if there is a key, for storing under this name.
@@ -133,13 +132,13 @@ impl Target {
             file.by_ref().take(HEADER_BYTES).read_to_end(&mut header).map_err(failed)?;
             self.read_stored(name, sealed)?
         };
-        let opener = Opener::new(&header, chunks, name, key, range.start).map_err(failed)?;
+        let opener = Decryptor::new(&header, chunks, name, key, range.start).map_err(failed)?;
         Ok(Box::new(opener.take(range.end - range.start)))
     }
 
     /// Reads a whole file. One that is larger than `bytes_max` is damaged, and is not read to its end.
     pub(crate) fn read_all(&self, name: &str, bytes_max: u64) -> Result<Vec<u8>, BackupError> {
-        let bytes = self.to_end(name, Box::new(self.read(name, ALL)?.take(bytes_max + 1)))?;
+        let bytes = self.read_rest(name, Box::new(self.read(name, ALL)?.take(bytes_max + 1)))?;
         if bytes.len() as u64 > bytes_max {
             return Err(self.damaged(name, format!("it is larger than {bytes_max} bytes")));
         }
@@ -150,12 +149,12 @@ impl Target {
     pub(crate) fn has(&self, name: &str) -> Result<bool, BackupError> {
         // An answer that is read to its end leaves the connection open for the next request.
         let reader = self.storage.read(name, 0..1)?;
-        Ok(reader.map(|reader| self.to_end(name, reader)).transpose()?.is_some())
+        Ok(reader.map(|reader| self.read_rest(name, reader)).transpose()?.is_some())
     }
 
     /// Fails if this file was written with another key than this target's, or only one of the two has a key.
     pub(crate) fn check_key(&self, name: &str) -> Result<(), BackupError> {
-        let begin = self.to_end(name, self.read_stored(name, 0..MAGIC.len() as u64)?)?;
+        let begin = self.read_rest(name, self.read_stored(name, 0..MAGIC.len() as u64)?)?;
         let why = match (begin == MAGIC, self.key.is_some()) {
             (true, false) => "is encrypted; give its key with key_file or --key-file",
             (false, true) => "is not encrypted; leave the key out, or use a new directory with it",
@@ -173,8 +172,7 @@ impl Target {
     }
 
     /// Reads all that is left in `reader`. `name` is for the error.
-    // RENAME to_end -> read_rest
-    fn to_end(&self, name: &str, mut reader: Reader) -> Result<Vec<u8>, BackupError> {
+    fn read_rest(&self, name: &str, mut reader: Reader) -> Result<Vec<u8>, BackupError> {
         let mut bytes = Vec::new();
         reader
             .read_to_end(&mut bytes)

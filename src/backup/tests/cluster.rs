@@ -134,7 +134,7 @@ impl Cluster for Node {
         Committed {
             index: view.index,
             databases: databases.collect(),
-            lacks_records: view.lacks_records,
+            tree_is_behind_log: view.lacks_records,
         }
     }
 
@@ -156,10 +156,10 @@ impl Cluster for Node {
         Ok(())
     }
 
-    fn confirm(&self) -> Result<BackupClaims, BackupError> {
+    fn confirm_and_read_claims(&self) -> Result<BackupClaims, BackupError> {
         let view = self.view.lock();
         if view.is_replaced {
-            Err(BackupError::NoMajority("replaced".into()))
+            Err(BackupError::NoQuorum("replaced".into()))
         } else {
             Ok(view.claims.clone())
         }

@@ -10,7 +10,7 @@ use super::world::{DAY_MS, HOUR_MS, Leader, World, name};
 use crate::layout::Positions;
 use crate::restore::ScratchCopy;
 use crate::{
-    BackupError, BlockCheck, Catalog, Cluster, JointPlan, Plan, Shortfall, Target, Wanted, drill,
+    BackupError, Catalog, Cluster, DrillOptions, JointPlan, Plan, Shortfall, Target, Wanted, drill,
     read_block,
 };
 
@@ -122,7 +122,8 @@ fn each_object_is_damaged_removed_and_truncated_in_turn() {
         assert!(sound.keys().any(|path| path.contains(kind)), "{kind}");
     }
     let finds_damage = |(target, catalog): &(Target, Catalog)| {
-        let blocks = BlockCheck { list: &|tree| leader.node.blocks_of(tree), reads_all: true };
+        let blocks =
+            DrillOptions { list_blocks: &|tree| leader.node.blocks_of(tree), is_exhaustive: true };
         drill(target, catalog, None, world.scratch.path(), &|_| None, blocks)
     };
     let backup = open(sound.clone()).unwrap();
@@ -311,7 +312,7 @@ fn a_drill_makes_the_leader_replace_a_damaged_moment() {
     world.storage.state.lock().files.remove(&newest);
     assert!(restore(&world, &leader, &world.backup(), None).is_err());
     let (target, catalog) = world.backup();
-    let blocks = BlockCheck { list: &|_| Ok(Vec::new()), reads_all: false };
+    let blocks = DrillOptions { list_blocks: &|_| Ok(Vec::new()), is_exhaustive: false };
     let findings = drill(&target, &catalog, None, world.scratch.path(), &|_| None, blocks);
     assert!(findings.failure.as_ref().unwrap().contains(&newest));
     leader.session.as_mut().unwrap().note_drill("n2".into(), 0, findings);

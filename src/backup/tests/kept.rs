@@ -18,7 +18,9 @@ use super::world::{DAY_MS, HOUR_MS, Leader, World, name};
 use crate::layout::{Positions, stored_blocks};
 use crate::upload::job::UploadContext;
 use crate::upload::session::UploadSession;
-use crate::{BackupError, BlockCheck, Catalog, DrillFindings, JointPlan, Shortfall, Target, drill};
+use crate::{
+    BackupError, Catalog, DrillFindings, DrillOptions, JointPlan, Shortfall, Target, drill,
+};
 use litefs_py_base::date::{parse_utc, utc};
 use litefs_py_base::engine::Naming;
 use litefs_py_config::{BackupSettings, BackupTarget};
@@ -53,7 +55,11 @@ fn change_name(
     leader: &mut Leader,
     naming: fn(litefs_py_base::engine::PointName) -> Naming,
 ) -> Result<(), BackupError> {
-    leader.session.as_mut().unwrap().change_name(&naming("release".to_owned().try_into().unwrap()))
+    leader
+        .session
+        .as_mut()
+        .unwrap()
+        .keep_or_forget(&naming("release".to_owned().try_into().unwrap()))
 }
 
 fn stored_bytes(directory: &Path) -> u64 {
@@ -210,7 +216,10 @@ fn a_named_state_stays_until_it_is_forgotten() {
     assert!(world.backup().1.databases()[&name("a")].lines.is_empty());
     assert_eq!(restore(&world, &leader, &world.backup(), at_ms).unwrap(), named);
     change_name(&mut leader, Naming::Forget).unwrap();
-    assert!(matches!(change_name(&mut leader, Naming::Forget), Err(BackupError::NoName(_))));
+    assert!(matches!(
+        change_name(&mut leader, Naming::Forget),
+        Err(BackupError::UnknownRestorePoint(_))
+    ));
     for _ in 0..2 {
         idle(&world, &mut leader, 2 * HOUR_MS);
     }
@@ -276,7 +285,7 @@ fn a_damaged_copy_is_reported_and_later_states_do_not_build_on_it() {
         world.storage.state.lock().files.get_mut(&first).unwrap()[120] ^= 1;
         if is_drilled {
             let (target, catalog) = world.backup();
-            let blocks = BlockCheck { list: &|_| Ok(Vec::new()), reads_all: true };
+            let blocks = DrillOptions { list_blocks: &|_| Ok(Vec::new()), is_exhaustive: true };
             let findings: DrillFindings =
                 drill(&target, &catalog, None, world.scratch.path(), &|_| None, blocks);
             leader.session.as_mut().unwrap().note_drill("n2".into(), 0, findings);

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use super::cluster::View;
 use super::storage::{Fault, Files};
 use super::world::{DAY_MS, HOUR_MS, Leader, World, name};
-use crate::{BackupError, BlockCheck, JointPlan, Plan, Wanted, drill};
+use crate::{BackupError, DrillOptions, JointPlan, Plan, Wanted, drill};
 use litefs_py_base::Txid;
 use litefs_py_config::BackupSettings;
 
@@ -506,7 +506,7 @@ fn a_database_that_fails_a_drill_is_uploaded_again() {
             None,
             world.scratch.path(),
             &|_| None,
-            BlockCheck { list: &|_| Ok(Vec::new()), reads_all: true },
+            DrillOptions { list_blocks: &|_| Ok(Vec::new()), is_exhaustive: true },
         )
     };
     let whole = files(&world).into_keys().find(|file| file.contains("/9/")).unwrap();
@@ -534,7 +534,7 @@ fn a_restore_of_all_takes_no_part_of_a_round() {
     let outcome = job.run(&session.context);
     session.finish(job, outcome);
     world.pass(5000);
-    session.commit().unwrap();
+    session.write_catalog_and_moments().unwrap();
     assert_eq!(world.joint_positions(None), before);
 
     let (target, catalog) = world.backup();
@@ -556,7 +556,7 @@ fn a_moment_that_a_database_has_overtaken_is_not_restored() {
     let mut job = session.next_job(None).unwrap();
     let outcome = job.run(&session.context);
     session.finish(job, outcome);
-    session.commit().unwrap();
+    session.write_catalog_and_moments().unwrap();
     assert_eq!(world.joint_positions(None), before);
     leader.session = Some(session);
     world.settle(&mut leader);

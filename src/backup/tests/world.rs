@@ -162,7 +162,7 @@ impl World {
             let outcome = job.run(&session.context);
             session.finish(job, outcome);
         }
-        Ok(session.commit()?.0 == leader.node.index())
+        Ok(session.write_catalog_and_moments()?.0 == leader.node.index())
     }
 
     /// Goes on until the backup is complete, and restores every state that was promised and has not expired.

@@ -119,12 +119,12 @@ pub fn remove_unneeded(context: &UploadContext, claim: BackupClaim) -> Result<()
     // Blocks that are being uploaded right now are protected only by the manifest of the newest line, which covers all
     // later blocks. So that line must exist, and must not be stale, which means left by another cluster.
     let has_own_line =
-        catalog.live_line(&tree).is_some_and(|line| line.has_blocks && !line.is_stale);
+        catalog.live_line(&tree).is_some_and(|line| line.uses_blocks && !line.is_stale);
     if catalog.summary.claim != claim || !has_own_line {
         return Ok(());
     }
     let lines = catalog.databases().get(&tree).into_iter().flat_map(|history| &history.lines);
-    let of_lines = lines.filter(|line| line.has_blocks).map(BlockManifest::path);
+    let of_lines = lines.filter(|line| line.uses_blocks).map(BlockManifest::path);
     let of_kept_states =
         catalog.copies(&tree).iter().filter_map(|copy| copy.content.as_ref()?.blocks_path());
     for path in of_lines.chain(of_kept_states) {

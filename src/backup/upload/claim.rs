@@ -121,7 +121,7 @@ pub fn claim(
         catalog => (catalog?, false),
     };
     // A quorum confirms that this node still leads, and says which tokens this cluster knows.
-    let known_tokens = cluster.confirm()?;
+    let known_tokens = cluster.confirm_and_read_claims()?;
     let previous_token = catalog.summary.claim;
     let ownership = match Ownership::new(&catalog, &known_tokens, claim_state) {
         Ownership::ClaimedByClone => Ownership::ClaimedByClone,
@@ -172,7 +172,7 @@ pub fn claim(
 fn reset_after_takeover(catalog: &mut Catalog) {
     catalog.summary.lineage = rand::random();
     catalog.summary.drill = None;
-    catalog.summary.proven_ms = None;
+    catalog.summary.last_good_drill_ms = None;
     catalog.summary.drill_cursor = DrillCursor::default();
     let live: Vec<_> = catalog.live().map(|(name, _)| name.clone()).collect();
     for name in &live {
@@ -229,7 +229,7 @@ fn check_original_is_gone(
     } else {
         return Ok(());
     };
-    Err(BackupError::OriginalLives { place: context.target.url_of(""), why })
+    Err(BackupError::OriginalStillRuns { place: context.target.url_of(""), why })
 }
 
 /// Whether the backup has something that this cluster has not committed.
@@ -298,7 +298,7 @@ fn last_header(
     line: &LineInfo,
 ) -> Result<Option<Header>, BackupError> {
     let directory = line.directory(name);
-    let target = &target.for_line(&directory)?;
+    let target = &target.with_level_names_of(&directory)?;
     // Level 0 has one file for each upload, so it reaches furthest.
     let level = 0;
     let last = files_of(target, &directory, level, line.position.txid)?.pop();

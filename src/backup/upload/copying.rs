@@ -186,10 +186,10 @@ fn write_copy(
     let content = CopyContent {
         file: id.clone(),
         id,
-        is_whole,
+        is_full_copy: is_whole,
         page_size,
         pages,
-        has_blocks: name.is_tree(),
+        uses_blocks: name.is_tree(),
         lacks_blocks: false,
         is_damaged: false,
     };
@@ -249,7 +249,7 @@ fn header_for(content: &CopyContent, position: Position, time_ms: i64) -> Header
     Header {
         page_size: content.page_size,
         commit: content.pages,
-        min_txid: Txid(if content.is_whole { 1 } else { 2 }),
+        min_txid: Txid(if content.is_full_copy { 1 } else { 2 }),
         max_txid: position.txid,
         timestamp_ms: time_ms,
         // Litestream restores only files without checksums of the database. So those fields stay 0, and the checksum
@@ -269,7 +269,7 @@ fn drop_copy(
 ) -> Result<(), BackupError> {
     if let Some([KeptCopy { content: Some(older), .. }, KeptCopy { position, content: next, .. }]) =
         chain.get_mut(index..index + 2)
-        && let Some(newer) = next.as_mut().filter(|newer| !newer.is_whole)
+        && let Some(newer) = next.as_mut().filter(|newer| !newer.is_full_copy)
     {
         cov_mark::hit!(expiring_copy_is_merged);
         match merge(context, older, newer, *position) {
@@ -296,8 +296,11 @@ fn merge(
 ) -> Result<CopyContent, BackupError> {
     let target = &context.target;
     let time_ms = context.cluster.now_ms();
-    let content =
-        CopyContent { file: new_line_name(time_ms), is_whole: older.is_whole, ..newer.clone() };
+    let content = CopyContent {
+        file: new_line_name(time_ms),
+        is_full_copy: older.is_full_copy,
+        ..newer.clone()
+    };
     let mut old = PageReader::open(target, &older.pages_path())?;
     let mut new = PageReader::open(target, &newer.pages_path())?;
     let (mut old_page, mut new_page) = (Vec::new(), Vec::new());

@@ -44,8 +44,10 @@ impl StoredFullCopy {
         line: &LineInfo,
     ) -> Result<Option<Self>, BackupError> {
         let directory = line.directory(database);
-        let header = match header_of(target, &FileName::whole(line.whole).path(target, &directory))
-        {
+        let header = match header_of(
+            target,
+            &FileName::full_copy(line.full_copy_txid).path(target, &directory),
+        ) {
             Err(error) if error.is_damage() => return Ok(None),
             header => header?,
         };
@@ -66,7 +68,7 @@ impl StoredFullCopy {
 
     /// Makes the storage duplicate the copy and its checksums into the directory of the new line.
     pub fn copy_to(&self, target: &Target, directory: &str) -> Result<(), BackupError> {
-        let file = FileName::whole(self.header.max_txid);
+        let file = FileName::full_copy(self.header.max_txid);
         let time_ms = self.header.timestamp_ms;
         target.storage.copy(&sums_path(&self.directory), &sums_path(directory), time_ms)?;
         target.storage.copy(
@@ -102,8 +104,10 @@ impl LineEnd {
             return Ok(None);
         };
         let directory = info.directory(database);
-        let mut levels =
-            vec![Level::new(info.whole, header.timestamp_ms); usize::from(BRIDGE_LEVEL) + 1];
+        let mut levels = vec![
+            Level::new(info.full_copy_txid, header.timestamp_ms);
+            usize::from(BRIDGE_LEVEL) + 1
+        ];
         let mut bytes_left =
             (u64::from(header.commit) * u64::from(header.page_size)).max(RESUMING_BYTES_MIN);
         let mut page = Vec::new();

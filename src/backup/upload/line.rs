@@ -82,7 +82,7 @@ impl FullCopy {
     ) -> Result<Option<LocalFile>, BackupError> {
         let txid = transaction.version().position.txid;
         let (name, changed) = match self {
-            Self::Upload => (FileName::whole(txid), None),
+            Self::Upload => (FileName::full_copy(txid), None),
             Self::Reuse { earlier, .. } if earlier.header.max_txid == txid => return Ok(None),
             Self::Reuse { earlier, changed } => {
                 (FileName::changes(0, earlier.header.max_txid, txid), Some(changed))
@@ -189,14 +189,14 @@ impl LineWriter {
             incarnation: stored.incarnation,
             began_ms: time_ms,
             first: txid,
-            whole: full_txid,
-            whole_ms: full_ms,
+            full_copy_txid: full_txid,
+            full_copy_ms: full_ms,
             position: stored.position,
             is_open: true,
             is_stale: false,
             is_damaged: false,
             ended_ms: None,
-            has_blocks: block_list.is_some(),
+            uses_blocks: block_list.is_some(),
             lacks_blocks: false,
             needs_bridge: false,
         };
@@ -285,7 +285,7 @@ impl LineWriter {
             && present.page_size == stored.page_size
             && (present.position.txid > stored.position.txid
                 || present.position == stored.position)
-            && block_list.is_some() == info.has_blocks;
+            && block_list.is_some() == info.uses_blocks;
         if !is_continuation {
             return Ok(None);
         }

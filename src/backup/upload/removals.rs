@@ -83,7 +83,7 @@ impl Removals {
             self.lines_due_ms = Some(now_ms + RETRY_DELAY_MS);
         } else {
             // Clear the catalog's note that files are left to remove, unless more lines have expired meanwhile.
-            catalog.change(&database).given_up_ms.take_if(|ms| *ms == before_ms);
+            catalog.change(&database).remove_before_ms.take_if(|ms| *ms == before_ms);
             self.lines_due_ms = Some(0);
         }
     }
@@ -92,7 +92,7 @@ impl Removals {
 /// The expired lines whose files may still be in the target.
 fn expired_lines(catalog: &Catalog) -> Vec<ExpiredLines> {
     let expired_of = |(name, history): (&DatabaseName, &History)| {
-        Some(ExpiredLines { database: name.clone(), before_ms: history.given_up_ms? })
+        Some(ExpiredLines { database: name.clone(), before_ms: history.remove_before_ms? })
     };
     catalog.databases().iter().filter_map(expired_of).collect()
 }

@@ -117,7 +117,7 @@ impl Retention {
         Self {
             copying_due_ms: has_work.then_some(0),
             // If states have ever been kept, the last leader may have left files to remove.
-            sweep_due_ms: catalog.summary.expiry_ms.map(|_| now_ms + SWEEP_DELAY_MS),
+            sweep_due_ms: catalog.summary.retention_clock_ms.map(|_| now_ms + SWEEP_DELAY_MS),
             ..Self::default()
         }
     }
@@ -140,7 +140,7 @@ impl Retention {
     /// midnight needs the last state up to it.
     fn expire(&mut self, catalog: &mut Catalog) -> bool {
         let Some(settings) = &self.settings else { return false };
-        let clock_ms = catalog.summary.expiry_ms.unwrap_or_default();
+        let clock_ms = catalog.summary.retention_clock_ms.unwrap_or_default();
         let states = &mut catalog.summary.kept;
         // A state is lost if its moment could not be read for copying. It then serves no midnight.
         let usable_times =
@@ -152,7 +152,7 @@ impl Retention {
             .collect();
         // After a jump of the wall clock, the retention clock lags behind the last midnight. The states in between stay,
         // unless the settings keep none at all.
-        let not_reached = clock_ms..=catalog.summary.midnight_ms.unwrap_or_default();
+        let not_reached = clock_ms..=catalog.summary.last_handled_midnight_ms.unwrap_or_default();
         if !midnights.is_empty() {
             times_to_keep.extend(usable_times().filter(|ms| not_reached.contains(ms)));
         }
@@ -175,7 +175,7 @@ impl Retention {
     /// The latest midnight, unless its state has been looked for already.
     fn unhandled_midnight_ms(&self, catalog: &Catalog) -> Option<i64> {
         self.latest_midnight_ms
-            .filter(|ms| catalog.summary.midnight_ms.is_none_or(|last| *ms > last))
+            .filter(|ms| catalog.summary.last_handled_midnight_ms.is_none_or(|last| *ms > last))
     }
 
     /// Adds the state of a midnight that has passed. Returns whether the catalog has changed.
@@ -191,8 +191,9 @@ impl Retention {
             self.add(catalog, moment, until_ms);
         }
         let summary = &mut catalog.summary;
-        summary.expiry_ms = Some(self.next_clock_ms(summary.expiry_ms, midnight_ms));
-        summary.midnight_ms = Some(midnight_ms);
+        summary.retention_clock_ms =
+            Some(self.next_clock_ms(summary.retention_clock_ms, midnight_ms));
+        summary.last_handled_midnight_ms = Some(midnight_ms);
         self.expire(catalog);
         Ok(true)
     }
@@ -263,7 +264,7 @@ impl Retention {
     /// Removes a name. Its state expires unless it has another name, or a midnight needs it.
     pub fn forget(&mut self, catalog: &mut Catalog, name: &str) -> Result<(), BackupError> {
         if !catalog.summary.kept.iter_mut().any(|state| state.names.remove(name)) {
-            return Err(BackupError::NoName(name.to_owned()));
+            return Err(BackupError::UnknownRestorePoint(name.to_owned()));
         }
         self.expire(catalog);
         Ok(())

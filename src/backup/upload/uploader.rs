@@ -37,11 +37,9 @@ pub struct UploadProgress {
     pub failure: Option<String>,
     /// The start of the last round that is over, because all its jobs have ended or because the target has failed. A
     /// caller of [`Uploader::back_up_now`] can tell from it whether `failure` is the result of its own request.
-    // RENAME ended_round_began -> last_finished_round_start
-    pub ended_round_began: Option<Instant>,
+    pub last_finished_round_start: Option<Instant>,
     /// The start of the last round that has brought the catalog up to date. Jobs of that round may still be running.
-    // RENAME committed_round_began -> last_recorded_round_start
-    pub committed_round_began: Option<Instant>,
+    pub last_recorded_round_start: Option<Instant>,
     /// The time of the newest state in the target. Like the fields below, it comes from the catalog.
     pub stored_ms: Option<i64>,
     /// The earliest time to which everything can be restored.
@@ -53,8 +51,7 @@ pub struct UploadProgress {
     /// The result of the last drill, which is a test restore.
     pub drill: Option<DrillResult>,
     /// When a drill of all databases last found nothing wrong.
-    // RENAME proven_ms -> last_good_drill_ms
-    pub proven_ms: Option<i64>,
+    pub last_good_drill_ms: Option<i64>,
 }
 
 /// A message to the thread.
@@ -112,8 +109,7 @@ impl Uploader {
         self.progress.clone()
     }
 
-    // RENAME set -> replace_settings
-    pub fn set(&self, settings: BackupSettings) {
+    pub fn replace_settings(&self, settings: BackupSettings) {
         self.send(Event::Settings(settings));
     }
 
@@ -125,8 +121,7 @@ impl Uploader {
 
     /// Gives the next restore point that has all databases a name, or forgets a name. Dropping the returned receiver
     /// cancels the request.
-    // RENAME change_name -> keep_or_forget
-    pub fn change_name(&self, naming: Naming) -> oneshot::Receiver<Result<(), BackupError>> {
+    pub fn keep_or_forget(&self, naming: Naming) -> oneshot::Receiver<Result<(), BackupError>> {
         let (answer, answered) = oneshot::channel();
         self.send(Event::Naming(naming, answer));
         answered

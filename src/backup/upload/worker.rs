@@ -350,14 +350,14 @@ impl Worker {
     /// progress.
     fn record_progress(&mut self, round_state: RoundState) -> Result<(), BackupError> {
         let Some(session) = &mut self.session else { return Ok(()) };
-        let (index, behind_since) = session.commit()?;
+        let (index, behind_since) = session.write_catalog_and_moments()?;
 
         // Drop the cancelled requests about names. The others are carried out if the restore point is complete.
         self.namings.retain(|(_, answer)| !answer.is_closed());
         if session.has_current_moment() {
             for (naming, answer) in self.namings.drain(..) {
                 // Whoever asked may have given up just now.
-                let _ = answer.send(session.change_name(&naming));
+                let _ = answer.send(session.keep_or_forget(&naming));
             }
         }
 
@@ -374,17 +374,17 @@ impl Worker {
                 _ => since,
             }),
             failure: session.failure().map(ToString::to_string),
-            ended_round_began: match round_state {
+            last_finished_round_start: match round_state {
                 RoundState::Finished => Some(self.schedule.latest_start),
-                RoundState::Unfinished => previous.ended_round_began,
+                RoundState::Unfinished => previous.last_finished_round_start,
             },
-            committed_round_began: Some(self.schedule.latest_start),
+            last_recorded_round_start: Some(self.schedule.latest_start),
             stored_ms: summary.stored_ms,
             restorable_from_ms: session.catalog.restorable_from_ms(),
             claim: Some(summary.claim),
             databases: session.catalog.live().count(),
             drill: summary.drill.clone(),
-            proven_ms: summary.proven_ms,
+            last_good_drill_ms: summary.last_good_drill_ms,
         };
         self.log_health(progress.failure.as_deref());
         self.progress.send_replace(progress);
@@ -412,7 +412,7 @@ impl Worker {
         self.progress.send_modify(|progress| {
             progress.behind_since.get_or_insert(since);
             progress.failure = Some(why);
-            progress.ended_round_began = Some(self.schedule.latest_start);
+            progress.last_finished_round_start = Some(self.schedule.latest_start);
         });
     }
 

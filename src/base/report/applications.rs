@@ -19,7 +19,7 @@ mod write_behind;
 use serde::{Deserialize, Serialize};
 
 pub use guard_protocol::{
-    ClientSources, GAPS_MAX, GuardAnswer, GuardFindings, GuardReport, InstanceReport,
+    ClientSources, GuardAnswer, GuardFindings, GuardReport, InstanceReport, REPORTED_TEXTS_MAX,
 };
 pub use log::{ApplicationLog, LogLine, LogRequest};
 pub use options::{

@@ -181,8 +181,7 @@ pub struct EventFilter {
 
 impl EventFilter {
     /// Whether events about this database pass.
-    // RENAME has_database -> passes_database
-    pub fn has_database(&self, name: &DatabaseName) -> bool {
+    pub fn passes_database(&self, name: &DatabaseName) -> bool {
         if name.is_tree() {
             return self.databases.iter().any(|pattern| pattern == name.as_str());
         }
@@ -191,8 +190,7 @@ impl EventFilter {
     }
 
     /// Whether events of this type pass.
-    // RENAME has_type -> passes_type
-    pub fn has_type(&self, event_type: EventType) -> bool {
+    pub fn passes_type(&self, event_type: EventType) -> bool {
         (self.types.is_empty() && event_type != EventType::Incident)
             || event_type == EventType::State
             || self.types.contains(&event_type)
@@ -233,10 +231,14 @@ mod tests {
         };
         let app = DatabaseName::new("app.db").unwrap();
         let tree = DatabaseName::tree();
-        assert!(EventFilter::default().has_database(&app) && filter("a*").has_database(&app));
-        assert!(!filter("b*").has_database(&app));
-        assert!(!EventFilter::default().has_database(&tree) && !filter("*").has_database(&tree));
-        assert!(filter(DatabaseName::TREE).has_database(&tree));
-        assert!(filter("").has_type(EventType::State) && !filter("").has_type(EventType::Health));
+        assert!(EventFilter::default().passes_database(&app) && filter("a*").passes_database(&app));
+        assert!(!filter("b*").passes_database(&app));
+        assert!(
+            !EventFilter::default().passes_database(&tree) && !filter("*").passes_database(&tree)
+        );
+        assert!(filter(DatabaseName::TREE).passes_database(&tree));
+        assert!(
+            filter("").passes_type(EventType::State) && !filter("").passes_type(EventType::Health)
+        );
     }
 }

@@ -178,8 +178,7 @@ pub struct ProblemDescription {
     /// The usual level.
     pub level: SafetyLevel,
     /// What the problem means for the owner, as a sentence.
-    // RENAME meaning -> consequence
-    pub meaning: &'static str,
+    pub consequence: &'static str,
     /// The usual next step. `SUBJECT` stands for the problem's subject.
     next_step: &'static str,
 }
@@ -457,6 +456,6 @@ impl ProblemKind {
                 "run litefs-py status on that member",
             ),
         };
-        ProblemDescription { area, level, meaning, next_step }
+        ProblemDescription { area, level, consequence: meaning, next_step }
     }
 }

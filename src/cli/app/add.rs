@@ -5,13 +5,13 @@
 
 use std::io::IsTerminal;
 
-use super::arguments::{Common, DefinitionOptions, Named};
+use super::arguments::{AppArgs, Common, DefinitionOptions};
 use super::{local_node, plan, trial};
 use crate::Failure;
 use crate::output::print;
 use crate::run::application_name;
-use crate::target::Target;
-use litefs_py_applications::Cluster;
+use crate::target::NodeArgs;
+use litefs_py_applications::AppContext;
 use litefs_py_applications::add::{self, Plan};
 use litefs_py_applications::request::Request;
 use litefs_py_applications::stored::StoredDefinition;
@@ -38,7 +38,7 @@ pub struct Args {
     #[arg(long, short)]
     pub yes: bool,
     #[command(flatten)]
-    pub target: Target,
+    pub target: NodeArgs,
     /// The command and its arguments. It has to stay in the foreground.
     #[arg(last = true, group = "payload")]
     pub command: Vec<String>,
@@ -76,7 +76,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     }
 }
 
-fn carry_out(args: &Args, cluster: &Cluster<'_>, plan: Plan<'_>) -> Result<(), Failure> {
+fn carry_out(args: &Args, cluster: &AppContext<'_>, plan: Plan<'_>) -> Result<(), Failure> {
     let name = &args.name;
     match plan {
         Plan::Repeated => {
@@ -110,7 +110,7 @@ fn offer_test(args: &Args) -> Result<(), Failure> {
             "It has not run on the standbys yet. Move {name} to each of them and back now?"
         ))?
     {
-        return trial::run(&Named {
+        return trial::run(&AppArgs {
             name: name.clone(),
             common: Common { target: args.target.clone(), json: false },
         });

@@ -19,11 +19,11 @@ use std::time::Duration;
 
 use super::child_guards::ChildGuards;
 use super::local_node;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure, block_on, logging};
 use litefs_py_api::requests::{ListApprovals, ListOperations};
 use litefs_py_applications::definition::StoredUndoPlan;
-use litefs_py_applications::{Cluster, operation, original};
+use litefs_py_applications::{AppContext, operation, original};
 use litefs_py_base::applications::is_valid_name;
 use litefs_py_base::approvals::{self, Approval, Approvals};
 use litefs_py_base::procfs::own_program;
@@ -50,7 +50,7 @@ const IMAGE_CHECK_INTERVAL: Duration = Duration::from_mins(2);
 #[group(skip)]
 pub struct Args {
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
 }
 
 /// How the guards are run.
@@ -65,7 +65,7 @@ enum Guards {
 /// What the threads of the agent share.
 struct Agent {
     /// How to reach this machine's node.
-    target: Target,
+    target: NodeArgs,
     /// The node's data directory, in which the node keeps a copy of the approvals.
     data_dir: PathBuf,
     /// The directory with a subdirectory for each application that is installed on this machine.
@@ -88,7 +88,7 @@ pub fn run(Args { target }: &Args) -> Result<(), Failure> {
     logging::init(&cluster.config.log)?;
     let failed = |error| Failure::new(Exit::OsError, format!("cannot start the agent: {error}"));
     let installations = cluster.installations().to_owned();
-    let Cluster { config, dev, .. } = cluster;
+    let AppContext { config, dev, .. } = cluster;
     block_on(async {
         let guards = match dev {
             Some(_) => Guards::Children(ChildGuards::new(
@@ -189,7 +189,7 @@ impl Agent {
             // The new definition is read from `store`, its directory on the mount. The barrier waits until this node has
             // all that was committed there.
             cluster.barrier()?;
-            let store = cluster.store();
+            let store = cluster.definition_store();
             let fetched = store
                 .read(definition_id)
                 .and_then(|definition| cluster.installation().fetch_images_of(&definition, &store));
@@ -244,7 +244,7 @@ impl Agent {
     fn apply(&self, name: &str, approval: &Approval, is_started: &mut bool) -> Result<(), Failure> {
         let cluster = local_node::open_as_root(&self.target, name)?;
         let installation = cluster.installation();
-        let store = cluster.store();
+        let store = cluster.definition_store();
         if approval.definition.is_none() {
             if let Guards::Children(guards) = &self.guards {
                 guards.stop(name);

@@ -2,7 +2,7 @@
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure};
 use litefs_py_api::Client;
 use litefs_py_api::requests::{Barrier, GetApplication, GetStatus, Timeout};
@@ -13,7 +13,7 @@ use litefs_py_guard::Options;
 #[derive(Debug, clap::Args)]
 pub struct Common {
     #[command(flatten)]
-    pub target: Target,
+    pub target: NodeArgs,
     /// Print JSON.
     #[arg(long)]
     pub json: bool,
@@ -21,8 +21,7 @@ pub struct Common {
 
 /// The arguments of a subcommand that acts on one application.
 #[derive(Debug, clap::Args)]
-// RENAME Named -> AppArgs
-pub struct Named {
+pub struct AppArgs {
     /// The name of the application.
     pub name: String,
     #[command(flatten)]

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::runtime::listen_for;
-use crate::supervision::unmanaged_command;
+use crate::supervision::own_subcommand;
 use crate::{Failure, file_failure};
 use litefs_py_node::LogFile;
 use litefs_py_supervision::{Order, Program, Service, StartError};
@@ -106,7 +106,7 @@ impl ChildGuards {
                 "--config".as_ref(),
                 config.as_os_str(),
             ];
-            let mut command = unmanaged_command(&arguments)?;
+            let mut command = own_subcommand(&arguments)?;
             command.current_dir("/").stdout(writer.try_clone()?).stderr(writer.try_clone()?);
             Ok(command)
         };

@@ -5,7 +5,7 @@ use crate::Failure;
 use crate::backup::{TIME_HELP, read_at_for_node};
 use crate::output::print;
 use crate::run::application_name;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use litefs_py_applications::clone::ClonePlan;
 use litefs_py_applications::definition::CloneOptions;
 use litefs_py_guard::tool::shell_word;
@@ -25,7 +25,7 @@ pub struct Args {
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     #[command(flatten)]
     wishes: CloneOptions,
 }

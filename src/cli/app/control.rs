@@ -7,7 +7,7 @@
 //! [`Common`] has the options of all these subcommands: `target`, the node to ask, and `json`. [`AppArgs`] adds the
 //! application's name.
 
-use super::arguments::{Common, IfActive, Named};
+use super::arguments::{AppArgs, Common, IfActive};
 use crate::output::json;
 use crate::progress::Progress;
 use crate::{Exit, Failure, views};
@@ -36,17 +36,17 @@ pub enum Control {
     /// Move an application to another machine, and wait until it runs there.
     Move {
         #[command(flatten)]
-        named: Named,
+        named: AppArgs,
         /// The node to move it to. By default, the cluster chooses one.
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
     },
     /// Stop an application until you start it. Meanwhile, all nodes can write its directory.
-    Stop(Named),
+    Stop(AppArgs),
     /// Start an application that was stopped or has failed.
     Start {
         #[command(flatten)]
-        named: Named,
+        named: AppArgs,
         /// Allow an older --app-version than the last one that ran, for example after a restore.
         #[arg(long)]
         reset_version: bool,
@@ -55,12 +55,12 @@ pub enum Control {
     /// machine, one instance follows the other.
     Restart {
         #[command(flatten)]
-        named: Named,
+        named: AppArgs,
         #[command(flatten)]
         if_active: IfActive,
     },
     /// Remove an application whose guards have been stopped. Its files stay.
-    Forget(Named),
+    Forget(AppArgs),
     /// Move all applications and the leadership off a machine, for maintenance. An application returns there only if no
     /// other machine can take it.
     Drain(Member),
@@ -110,7 +110,7 @@ pub async fn run(action: &Control) -> Result<String, Failure> {
             .await?;
             report(named, &status, status.state == ApplicationState::Running)
         }
-        Control::Forget(Named { name, common }) => {
+        Control::Forget(AppArgs { name, common }) => {
             let status = common
                 .target
                 .send(&ForgetApplication { name: name.clone(), timeout: Timeout::DEFAULT })
@@ -142,7 +142,7 @@ pub async fn list(common: &Common) -> Result<String, Failure> {
 }
 
 /// Moves an application to the node `to`, or with `None` to one that the cluster chooses. Returns its status afterwards.
-pub async fn move_to(named: &Named, to: Option<String>) -> Result<ApplicationStatus, Failure> {
+pub async fn move_to(named: &AppArgs, to: Option<String>) -> Result<ApplicationStatus, Failure> {
     let request = MoveApplication {
         name: named.name.clone(),
         timeout: Timeout::MAX,
@@ -154,7 +154,7 @@ pub async fn move_to(named: &Named, to: Option<String>) -> Result<ApplicationSta
 /// Sends a request, and returns the application's status when it has taken effect or has timed out. `verb` names the
 /// action in the progress line.
 async fn send_and_wait(
-    Named { name, common }: &Named,
+    AppArgs { name, common }: &AppArgs,
     verb: &str,
     request: &impl Request<Answer = Option<ApplicationStatus>>,
 ) -> Result<ApplicationStatus, Failure> {
@@ -165,7 +165,7 @@ async fn send_and_wait(
 
 /// Returns the text that says where the application runs. Fails unless `is_done`, which says that the application has
 /// reached the requested state.
-fn report(named: &Named, status: &ApplicationStatus, is_done: bool) -> Result<String, Failure> {
+fn report(named: &AppArgs, status: &ApplicationStatus, is_done: bool) -> Result<String, Failure> {
     let line = describe_placement(status);
     if !is_done {
         let why = views::describe_problem(status)

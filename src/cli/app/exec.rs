@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::arguments::IfActive;
 use super::local_node;
 use crate::run::application_name;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure, block_on, file_failure};
 use litefs_py_api::Client;
 use litefs_py_api::requests::{ExecInInstance, GetApplication};
@@ -48,7 +48,7 @@ pub struct Args {
     #[command(flatten)]
     if_active: IfActive,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// The command and its arguments. It gets no terminal.
     #[arg(last = true, required = true)]
     command: Vec<String>,

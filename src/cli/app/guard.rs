@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use super::local_node;
 use crate::run::{application_name, open_guard_process, serve};
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure, block_on, logging};
-use litefs_py_applications::Cluster;
+use litefs_py_applications::AppContext;
 use litefs_py_applications::definition::Installation;
 use litefs_py_applications::operation::Operation;
 use litefs_py_applications::settings;
@@ -36,7 +36,7 @@ pub struct GuardArgs {
     #[arg(value_parser = application_name)]
     name: String,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
 }
 
 /// The arguments of `app cover`.
@@ -63,7 +63,7 @@ pub fn cover(CoverArgs { lift }: &CoverArgs) -> Result<(), Failure> {
 
 /// Installs the approved definition on this machine, unless it is installed already, and returns the settings with which
 /// the guard runs it. Returns `None` if there is none to run here yet.
-fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
+fn install(target: &NodeArgs, name: &str) -> Result<Option<Settings>, Failure> {
     let cluster = local_node::open_as_root(target, name)?;
     // This machine's copy of the definition, with the approval under which it was installed.
     let installation = cluster.installation();
@@ -88,7 +88,7 @@ fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
 
     if installation.approval().as_ref() != Some(&approval) {
         // A new application must first work on the machine where it was added. Until then, the others wait.
-        let definition = cluster.store().read(definition_id)?;
+        let definition = cluster.definition_store().read(definition_id)?;
         if cluster.must_wait_for_first_machine(&definition)? {
             return Ok(None);
         }
@@ -96,7 +96,7 @@ fn install(target: &Target, name: &str) -> Result<Option<Settings>, Failure> {
         if cluster.approval()?.as_ref() != Some(&approval) {
             return Ok(None);
         }
-        installation.update(&approval, &cluster.store())?;
+        installation.update(&approval, &cluster.definition_store())?;
         tracing::info!("revision {} of {name} is installed", approval.revision);
     }
     Ok(Some(load_settings(&approval)?))
@@ -111,7 +111,7 @@ fn is_retryable(error: &GuardError) -> bool {
 
 /// Runs `app guard`: installs and supervises one definition after the other, until a signal stops it.
 pub fn run(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
-    let Cluster { config, dev, .. } = local_node::open_as_root(target, name)?;
+    let AppContext { config, dev, .. } = local_node::open_as_root(target, name)?;
     // In a test cluster of `litefs-py dev`, the output goes to a file instead of the journal.
     if dev.is_some() {
         logging::init_plain(config.log.level)?;
@@ -148,7 +148,7 @@ pub fn run(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
                 },
                 Err(failure) => job.record(&Err::<(), _>(failure.message)),
             };
-            if process.is_stopped_within(pause).await {
+            if process.sleep_unless_stopped(pause).await {
                 return Ok(());
             }
         }

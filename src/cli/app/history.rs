@@ -1,17 +1,17 @@
 //! `litefs-py app history`: lists the releases of an application. Each addition, update, rollback and restore makes one.
 
-use super::arguments::Named;
+use super::arguments::AppArgs;
 use crate::output::{json, print, table, utc};
 use crate::{Exit, Failure};
 use litefs_py_api::requests::{GetReleaseHistory, ListApplications};
-use litefs_py_base::date::utc_seconds;
+use litefs_py_base::date::format_utc_seconds;
 use litefs_py_base::releases::{Release, ReleaseHistory, ReleaseKind};
 
 /// Formats the time at which a release began, to the second. It is unknown for one that was only found to be running.
 fn time_of(release: &Release) -> String {
     match release.kind {
         ReleaseKind::Found => "-".to_owned(),
-        _ => utc_seconds(release.began_ms.unsigned_abs() / 1000),
+        _ => format_utc_seconds(release.began_ms.unsigned_abs() / 1000),
     }
 }
 
@@ -39,7 +39,7 @@ fn describe(history: &ReleaseHistory) -> String {
     table(["RELEASE", "TIME", "KIND", "FROM", "OUTCOME", "SOFTWARE"], &rows) + &lines.concat()
 }
 
-pub fn run(Named { name, common }: &Named) -> Result<(), Failure> {
+pub fn run(AppArgs { name, common }: &AppArgs) -> Result<(), Failure> {
     let history = common.target.send_blocking(&GetReleaseHistory { name: name.clone() })?;
     if history.releases.is_empty() {
         let all = common.target.send_blocking(&ListApplications {})?;

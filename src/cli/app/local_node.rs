@@ -15,10 +15,10 @@ use crate::backup::source::SourceArgs;
 use crate::backup::{LiveMount, back_up_within_timeout, failure_of, node_error};
 use crate::output::{eprint_line, show_progress, size};
 use crate::progress::Progress;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure, block_on, dev};
 use litefs_py_api::Client;
-use litefs_py_applications::{Cluster, Error, Node, ProgressObserver};
+use litefs_py_applications::{AppContext, Error, Node, ProgressObserver};
 use litefs_py_backup::Moment;
 use litefs_py_base::engine::BackupRequest;
 use litefs_py_restore::{Mount, Source};
@@ -29,19 +29,19 @@ const BAR_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns the context for working on the application `name`. `target` has the options that say which node to ask, and
 /// that node must be running.
-pub fn open<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, Failure> {
+pub fn open<'a>(target: &NodeArgs, name: &'a str) -> Result<AppContext<'a>, Failure> {
     let config = target.running_config()?;
     // This is `Some` if the node belongs to a local test cluster of `litefs-py dev`.
     let dev = dev::machine_of(&config);
     let node = Arc::new(LocalNode { options: SourceArgs::for_node(target.clone()) });
-    Ok(Cluster { node, observer: &Terminal, config, app_name: name, dev })
+    Ok(AppContext { node, observer: &Terminal, config, app_name: name, dev })
 }
 
 /// Like [`open`], but only for root on the node's own machine, or for the user who runs a `litefs-py dev` cluster.
 ///
 /// An added application runs as root on all machines, so nobody else may define one. The node enforces that too. This
 /// check only gives an early and clear message.
-pub fn open_as_root<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, Failure> {
+pub fn open_as_root<'a>(target: &NodeArgs, name: &'a str) -> Result<AppContext<'a>, Failure> {
     let refuse = |advice: &str| {
         let why = "only root on the machine of a node can do this, because the application runs as root on all machines";
         Err(Failure::new(Exit::NoPermission, format!("{why}; {advice}")))
@@ -51,7 +51,7 @@ pub fn open_as_root<'a>(target: &Target, name: &'a str) -> Result<Cluster<'a>, F
     }
     // A failure to open is returned only at the end, so that a user who is not root is told to use sudo instead.
     let cluster = open(target, name);
-    if let Ok(Cluster { dev: Some(dev), .. }) = &cluster {
+    if let Ok(AppContext { dev: Some(dev), .. }) = &cluster {
         dev.check_user()?;
     } else if target.dir.is_none() && !rustix::process::geteuid().is_root() {
         return refuse("use sudo, or name a dev cluster with --dir");

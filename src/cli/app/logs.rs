@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::output::{eprint_line, utc, write_out};
 use crate::run::application_name;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure, block_on};
 use litefs_py_api::requests::{GetApplicationLog, GetStatus};
 use litefs_py_api::{Client, ClientError};
@@ -32,7 +32,7 @@ pub struct Args {
     #[arg(long, short = 'n', value_name = "COUNT", default_value = "100", value_parser = clap::value_parser!(u16).range(1..=i64::from(LINES_MAX)))]
     lines: u16,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
 }
 
 /// How far the log of one machine has been read.

@@ -31,7 +31,7 @@ mod update;
 
 use super::output::print;
 use super::{Failure, block_on};
-use arguments::{Common, Named};
+use arguments::{AppArgs, Common};
 use control::Control;
 
 /// The arguments of `litefs-py app`.
@@ -50,7 +50,7 @@ enum Action {
     /// Change the options, the Compose project or the images of an added application on all machines.
     Update(update::Args),
     /// List the releases of an application, with their times, images or commands, and outcomes.
-    History(Named),
+    History(AppArgs),
     /// Go back to an earlier release of an added application, with the data that it had.
     Rollback(rollback::Args),
     /// Run a copy of an added application with its own data, for example to rehearse a migration.
@@ -62,7 +62,7 @@ enum Action {
     /// Run a command inside an added application, on its active machine.
     Exec(exec::Args),
     /// Move an application to each standby in turn and back, and check that it works there for some seconds.
-    Test(Named),
+    Test(AppArgs),
     /// Run the guards of the added applications on this machine. This is what litefs-py-apps.service does.
     #[command(hide = true)]
     Serve(agent::Args),

@@ -6,7 +6,7 @@ use super::{local_node, plan};
 use crate::Failure;
 use crate::output::print;
 use crate::run::application_name;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use litefs_py_applications::remove::Removal;
 
 /// The arguments of `litefs-py app remove`.
@@ -22,7 +22,7 @@ pub struct Args {
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {

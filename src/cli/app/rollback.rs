@@ -5,7 +5,7 @@ use super::{local_node, plan, update};
 use crate::Failure;
 use crate::backup::read_at_for_node;
 use crate::run::application_name;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use litefs_py_applications::rollback::{Destination, RollbackPlan, RollbackRequest};
 
 /// The arguments of `litefs-py app rollback`.
@@ -30,7 +30,7 @@ pub struct Args {
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
 }
 
 pub fn run(args: &Args) -> Result<(), Failure> {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::arguments::DefinitionOptions;
 use super::{add, local_node};
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Failure, block_on};
 use litefs_py_applications::add::check_command;
 use litefs_py_applications::definition::{Pull, provide_images};
@@ -35,7 +35,7 @@ pub fn check(name: &str, application: &Application, config: &Config) -> Result<(
 /// removed.
 pub fn start_service_and_list_missing<'a>(
     seed: &'a Seed,
-    target: &Target,
+    target: &NodeArgs,
 ) -> Result<Vec<(&'a String, &'a Application)>, Failure> {
     if seed.applications.is_empty() {
         return Ok(Vec::new());
@@ -53,7 +53,7 @@ pub fn add(
     name: &str,
     application: &Application,
     seed: &Seed,
-    target: &Target,
+    target: &NodeArgs,
 ) -> Result<(), Failure> {
     let options = application.unpack(&Path::new(PROJECTS).join(name), seed)?;
     if !options.compose.is_empty() {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use super::arguments::Named;
+use super::arguments::AppArgs;
 use super::control::move_to;
 use crate::output::{json, print};
 use crate::progress::Progress;
@@ -35,7 +35,7 @@ struct MoveResult {
 }
 
 /// Moves the application to `node`, and fails unless it gets to run there.
-async fn try_move(client: &Client, named: &Named, node: &str) -> Result<(), Failure> {
+async fn try_move(client: &Client, named: &AppArgs, node: &str) -> Result<(), Failure> {
     let began = Instant::now();
     let mut status = move_to(named, Some(node.to_owned())).await?;
     let _progress = Progress::start(format!("waiting for {} on {node}", named.name));
@@ -61,11 +61,11 @@ fn with_tied<'a>(all: &'a [ApplicationStatus], name: &str) -> Vec<&'a Applicatio
     let ties = all
         .iter()
         .find(|application| application.name == name)
-        .map_or_default(ApplicationStatus::ties);
+        .map_or_default(ApplicationStatus::colocated_applications);
     let is_included = |application: &&ApplicationStatus| {
         // Either of two applications may declare their tie.
-        let is_tied =
-            ties.contains(&application.name) || application.ties().iter().any(|tied| *tied == name);
+        let is_tied = ties.contains(&application.name)
+            || application.colocated_applications().iter().any(|tied| *tied == name);
         application.name == name || (is_tied && application.state != ApplicationState::Stopped)
     };
     all.iter().filter(is_included).collect()
@@ -112,7 +112,7 @@ async fn await_steady(client: &Client, name: &str, node: &str) -> Result<(), Fai
 }
 
 /// Runs `app test`.
-pub fn run(named: &Named) -> Result<(), Failure> {
+pub fn run(named: &AppArgs) -> Result<(), Failure> {
     block_on(async {
         let client = named.common.target.client().await?;
         let name = &named.name;

@@ -5,7 +5,7 @@ use crate::Failure;
 use crate::output::print;
 use litefs_py_applications::start::{await_standbys, confirm_release};
 use litefs_py_applications::update::{Attempt, Update, UpdateRequest};
-use litefs_py_applications::{Cluster, Deployed};
+use litefs_py_applications::{AppContext, Deployed};
 
 /// The arguments of `litefs-py app update`.
 #[derive(Debug, clap::Args)]
@@ -50,7 +50,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 
 fn carry_out(
     common: &add::Args,
-    cluster: &Cluster<'_>,
+    cluster: &AppContext<'_>,
     update: &Update<'_>,
     attempt: Attempt,
 ) -> Result<(), Failure> {
@@ -65,7 +65,7 @@ fn carry_out(
 }
 
 /// Prints what an update or a rollback has done, and waits until the new release has worked for some seconds.
-pub fn report(cluster: &Cluster<'_>, deployed: &Deployed) -> Result<(), Failure> {
+pub fn report(cluster: &AppContext<'_>, deployed: &Deployed) -> Result<(), Failure> {
     let name = cluster.app_name;
     match deployed {
         Deployed::Nothing { why } => print(&format!("{why}\n")),

@@ -16,10 +16,10 @@ use super::source::SourceArgs;
 use super::time;
 use crate::output::{json, print, size};
 use crate::progress::while_showing;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure, views};
 use litefs_py_api::requests::GetStatus;
-use litefs_py_backup::{BlockCheck, DrillFindings};
+use litefs_py_backup::{DrillFindings, DrillOptions};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::{BackupRequest, BackupStatus, Naming, PointName, Status};
 use litefs_py_config::parse_duration;
@@ -41,7 +41,7 @@ enum Command {
     /// Show how far behind each target is, and when its last test restore passed.
     Status {
         #[command(flatten)]
-        node: Target,
+        node: NodeArgs,
     },
     /// Wait until every target has everything that is committed.
     Now {
@@ -53,7 +53,7 @@ enum Command {
         #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
         timeout: Duration,
         #[command(flatten)]
-        node: Target,
+        node: NodeArgs,
     },
     /// Back up now, and keep that state under a name until it is forgotten. Restore it with --at NAME.
     Keep(NameArgs),
@@ -91,7 +91,7 @@ struct NameArgs {
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
     timeout: Duration,
     #[command(flatten)]
-    node: Target,
+    node: NodeArgs,
 }
 
 /// The JSON output of `backup drill`: the findings of all targets together, and those of each.
@@ -182,7 +182,7 @@ fn check_complete(status: &Status) -> Result<(), Failure> {
 fn drill_target(source: &Source, url: &str, scratch: &Path) -> (DrillFindings, String) {
     let Source { target, catalog, .. } = source;
     // `used_blocks` lists the blocks from the restored database of the ordinary files.
-    let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: true };
+    let blocks = DrillOptions { list_blocks: &TreeCopy::used_blocks, is_exhaustive: true };
     let only_databases = None;
     // Unlike a node, this command has no live copies to compare the databases with.
     let no_live_position = &|_: &DatabaseName| None;
@@ -198,7 +198,7 @@ fn worst_findings(targets: &[TargetDrillReport]) -> DrillFindings {
     let each = || targets.iter().map(|target| &target.findings);
     DrillFindings {
         // The command has asked for all databases, and not for a sample.
-        is_of_all: true,
+        covers_all_databases: true,
         proven: each().map(|findings| findings.proven).min().unwrap_or_default(),
         failure: each().find_map(|findings| findings.failure.clone()),
         damaged: each().flat_map(|findings| findings.damaged.clone()).collect(),

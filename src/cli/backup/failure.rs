@@ -72,20 +72,20 @@ impl From<BackupError> for Failure {
             | E::Deleted { .. }
             | E::TooEarly { .. }
             | E::Expired { .. }
-            | E::NoName(_)
+            | E::UnknownRestorePoint(_)
             | E::NoPosition { .. } => Exit::NoInput,
             E::OtherCluster { .. }
             | E::Fork { .. }
-            | E::OriginalLives { .. }
+            | E::OriginalStillRuns { .. }
             | E::CredentialsFile { .. }
             | E::NoCredentials { .. }
             | E::KeyFile { .. }
             | E::Key { .. }
-            | E::NoExclusiveName { .. }
+            | E::NoAtomicCreate { .. }
             | E::ClocksApart
             | E::ClockBehind { .. } => Exit::Config,
             E::Litestream { .. }
-            | E::Newer { .. }
+            | E::WrittenByNewerVersion { .. }
             | E::Gap { .. }
             | E::Damaged { .. }
             | E::NoMoment(_)
@@ -93,11 +93,9 @@ impl From<BackupError> for Failure {
             | E::CorruptPage { .. } => Exit::Data,
             E::NameTaken(_) => Exit::CannotCreate,
             E::Io { .. } | E::NoRoom { .. } | E::Store(_) => Exit::Io,
-            E::Storage { .. }
-            | E::Displaced { .. }
-            | E::NoMajority(_)
-            | E::Busy(_)
-            | E::Block(_) => Exit::Unavailable,
+            E::Storage { .. } | E::Displaced { .. } | E::NoQuorum(_) | E::Busy(_) | E::Block(_) => {
+                Exit::Unavailable
+            }
         };
         Self::new(exit, error.to_string())
     }

@@ -8,7 +8,7 @@ use crate::dev::mounts::at_or_below;
 use crate::{Exit, Failure};
 use litefs_py_api::requests::{Barrier, ListDatabases, Timeout};
 use litefs_py_restore::{Mount, NodeError, Undo, UndoPoint};
-use litefs_py_store::opens_as_database;
+use litefs_py_store::open_and_convert;
 
 /// The mount of the running node, with the databases that it had when it was opened.
 pub struct LiveMount<'a> {
@@ -19,7 +19,7 @@ pub struct LiveMount<'a> {
 impl<'a> LiveMount<'a> {
     /// Waits until the node shows all that is committed, and lists its databases. Fails if nothing is mounted.
     pub fn open(args: &'a SourceArgs) -> Result<Self, Failure> {
-        let config = args.node.settings()?;
+        let config = args.node.running_or_file_config()?;
         let path = config.mount.path.canonicalize().unwrap_or_else(|_| config.mount.path.clone());
         if !at_or_below(&path).is_ok_and(|points| points.contains(&path)) {
             let why = "is not mounted; run this on a machine whose node runs";
@@ -42,7 +42,7 @@ impl<'a> LiveMount<'a> {
         let place = self.mount.absolute_path(path);
         let is_file = place.canonicalize().is_ok_and(|real| real == place)
             && place.metadata().is_ok_and(|found| found.is_file() && found.len() > 0);
-        if is_file && !self.mount.databases.contains_key(path) && opens_as_database(&place) {
+        if is_file && !self.mount.databases.contains_key(path) && open_and_convert(&place) {
             return self.reopen();
         }
         Ok(self)

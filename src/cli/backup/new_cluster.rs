@@ -20,7 +20,7 @@ use litefs_py_base::durable;
 use litefs_py_blocks::BlockStore;
 use litefs_py_config::{BackupTarget, Config, EngineKind};
 use litefs_py_node::{BLOCKS, DataDirectory, FirstDatabase, found_with};
-use litefs_py_restore::{NewCluster, as_of};
+use litefs_py_restore::{BackupDownload, as_of};
 
 /// The options of `litefs-py init` that choose a backup to start from.
 #[derive(Debug, Default, clap::Args)]
@@ -103,7 +103,7 @@ impl RestoreArgs {
             .as_deref()
             .map(|text| read_at(text, &source, OutputFormat::Text))
             .transpose()?;
-        let mut restore = NewCluster::plan(&source, at_ms, config.data_dir.join("restoring"))?;
+        let mut restore = BackupDownload::plan(&source, at_ms, config.data_dir.join("restoring"))?;
         print(&format!("The cluster begins {}\n", as_of(&restore.joint)))?;
 
         DataDirectory::make(&config.data_dir)

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 
 use hyper::StatusCode;
 
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Failure, block_on};
 use litefs_py_api::requests::{ListBackupDirectory, ReadBackupFile};
 use litefs_py_api::{Address, Client, ClientError};
@@ -20,7 +20,7 @@ pub struct NodeProxy {
 impl NodeProxy {
     /// Returns a proxy for `url`, which is one of the node's targets. Returns `None` for a bucket, for root and the
     /// node's own user, and if the node does not answer.
-    pub fn if_needed(node: &Target, url: &str) -> Option<Self> {
+    pub fn if_needed(node: &NodeArgs, url: &str) -> Option<Self> {
         let user = rustix::process::geteuid();
         if user.is_root() || !url.starts_with("file://") {
             return None;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use hyper::StatusCode;
 
 use crate::output::show_progress;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Failure, block_on};
 use litefs_py_api::ClientError;
 use litefs_py_api::requests::{BackUp, Json, Timeout};
@@ -20,7 +20,7 @@ pub const BACKUP_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Calls [`back_up`] with [`BACKUP_TIMEOUT`].
 pub fn back_up_within_timeout(
-    node: &Target,
+    node: &NodeArgs,
     request: &BackupRequest,
 ) -> Result<Vec<BackupStatus>, Failure> {
     back_up(node, request, BACKUP_TIMEOUT)
@@ -29,7 +29,7 @@ pub fn back_up_within_timeout(
 /// Repeats the request until the backup has all that is committed or `timeout` has passed, and shows meanwhile what the
 /// node waits for. Returns the states of the targets.
 pub fn back_up(
-    node: &Target,
+    node: &NodeArgs,
     request: &BackupRequest,
     timeout: Duration,
 ) -> Result<Vec<BackupStatus>, Failure> {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::node_proxy::NodeProxy;
 use crate::output::eprint_line;
 use crate::progress::RESTORE_PROGRESS;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure};
 use litefs_py_api::requests::GetStatus;
 use litefs_py_backup::Moment;
@@ -67,12 +67,12 @@ pub struct SourceArgs {
     #[command(flatten)]
     secrets: Secrets,
     #[command(flatten)]
-    pub node: Target,
+    pub node: NodeArgs,
 }
 
 impl SourceArgs {
     /// Returns the options that select the backup in the configuration of `node`.
-    pub fn for_node(node: Target) -> Self {
+    pub fn for_node(node: NodeArgs) -> Self {
         Self { url: None, secrets: Secrets::default(), node }
     }
 
@@ -83,7 +83,8 @@ impl SourceArgs {
 
     /// Opens the target at `url`, with the secrets of the options, or else with those of the node's configuration.
     pub fn open_url(&self, url: &str) -> Result<Source, Failure> {
-        let backup_config = self.node.settings().map_or_default(|config| config.backup);
+        let backup_config =
+            self.node.running_or_file_config().map_or_default(|config| config.backup);
         let configured = backup_config.targets.into_iter().find(|target| target.url == url);
         // The secrets of the options belong to the target of `--from`. A restore from there also opens one of the
         // node's own targets, to back up what it replaces.
@@ -96,7 +97,9 @@ impl SourceArgs {
         let proxy = if configured.is_some() { NodeProxy::if_needed(&self.node, url) } else { None };
         let target_settings = secrets.added_to(configured.unwrap_or_else(|| BackupTarget::at(url)));
         let target = match proxy {
-            Some(proxy) => litefs_py_backup::Target::through(&target_settings, Arc::new(proxy))?,
+            Some(proxy) => {
+                litefs_py_backup::Target::open_via_proxy(&target_settings, Arc::new(proxy))?
+            }
             None => litefs_py_backup::Target::open(&target_settings)?,
         };
         Ok(Source { exclude: backup_config.exclude, ..Source::new(target, &RESTORE_PROGRESS)? })
@@ -159,7 +162,7 @@ impl SourceArgs {
     }
 
     fn open_candidate(&self, candidate: &Candidate) -> Result<Source, Failure> {
-        Ok(Source { behind_since_ms: candidate.behind_since_ms, ..self.open_url(&candidate.url)? })
+        Ok(Source { outage_since_ms: candidate.behind_since_ms, ..self.open_url(&candidate.url)? })
     }
 
     /// Returns the targets to try, with the failing ones last.
@@ -188,7 +191,7 @@ impl SourceArgs {
         if let Some(url) = &self.url {
             return Ok(vec![url.clone()]);
         }
-        let targets = self.node.settings()?.backup.targets;
+        let targets = self.node.running_or_file_config()?.backup.targets;
         if targets.is_empty() {
             let why = "the node has no backup.targets; --from says where the backup is";
             return Err(Failure::new(Exit::Usage, why));
@@ -199,7 +202,8 @@ impl SourceArgs {
     /// Asks the node for the status of each of its targets. The result is empty if none of `urls` is a target of the node,
     /// or if no node answers.
     fn statuses_of(&self, urls: &[String]) -> Vec<BackupStatus> {
-        let configured = self.node.settings().map_or_default(|config| config.backup.targets);
+        let configured =
+            self.node.running_or_file_config().map_or_default(|config| config.backup.targets);
         if !configured.iter().any(|target| urls.contains(&target.url)) {
             return Vec::new();
         }

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 
 use super::layout::{Layout, Node};
 use super::print_message;
-use crate::supervision::unmanaged_command;
+use crate::supervision::own_subcommand;
 use crate::{Exit, Failure, file_failure};
 use litefs_py_api::Client;
 use litefs_py_api::requests::{AddWitness, Json, Timeout, WitnessBody};
@@ -88,7 +88,7 @@ impl Agent {
             let arguments =
                 ["app".as_ref(), "serve".as_ref(), "--config".as_ref(), config.as_os_str()];
             let mut command =
-                unmanaged_command(&arguments).map_err(StartError::for_program(AGENT_NAME))?;
+                own_subcommand(&arguments).map_err(StartError::for_program(AGENT_NAME))?;
             log_to(&log, &mut command).map_err(StartError::for_program(AGENT_NAME))?;
             Ok(Program::new(AGENT_NAME, command))
         };
@@ -150,8 +150,7 @@ impl Witness {
         let listen = format!("--listen={}", self.address);
         let arguments =
             [WITNESS_NAME.as_ref(), "--data-dir".as_ref(), data.as_os_str(), listen.as_ref()];
-        let command =
-            unmanaged_command(&arguments).map_err(StartError::for_program("the witness"))?;
+        let command = own_subcommand(&arguments).map_err(StartError::for_program("the witness"))?;
         let process =
             LoggedChild::start(Program::new("the witness", command), self.dir.join("log"))?;
         let process = self.process.insert(process);

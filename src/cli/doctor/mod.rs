@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use super::config_file::load_config;
 use super::output::{json, print, table};
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Exit, Failure, block_on};
 use litefs_py_api::Client;
 use litefs_py_api::requests::{GetConfig, GetMetrics, GetStatus, ListMembers};
@@ -32,7 +32,7 @@ mod system;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -78,7 +78,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 
 impl Environment {
     /// Reads the configuration, and asks the node if it runs.
-    fn gather(target: &Target) -> Result<Self, Failure> {
+    fn gather(target: &NodeArgs) -> Result<Self, Failure> {
         let path = block_on(target.file())?.unwrap_or_else(|| target.config.clone());
         // A node that `--api unix:...` names is on this machine, so its configuration is the one to check.
         let config = if target.api.as_ref().is_some_and(|api| api.starts_with("unix:")) {

@@ -138,7 +138,7 @@ fn the_kernel_version_is_parsed() {
 #[test]
 fn a_machine_can_be_checked_before_it_is_set_up() {
     let directory = tempfile::tempdir().unwrap();
-    let target = |config: std::path::PathBuf| Target {
+    let target = |config: std::path::PathBuf| NodeArgs {
         config,
         api: None,
         token_file: None,
@@ -168,7 +168,7 @@ fn the_members_come_from_the_cluster() {
                                   "4": {"name": "n4", "address": "127.0.0.1:9"}},
                       "voters": [1, 4], "index": 12}"#;
     fs::write(config.data_dir.join("members"), members).unwrap();
-    let target = Target { config: path, api: None, token_file: None, dir: None, node: None };
+    let target = NodeArgs { config: path, api: None, token_file: None, dir: None, node: None };
     let environment = Environment::gather(&target).unwrap();
     assert_eq!(environment.others, [("n4".to_owned(), "127.0.0.1:9".to_owned())]);
 }

@@ -16,7 +16,7 @@ use hyper::StatusCode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::application_name;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure, block_on};
 use litefs_py_api::ClientError;
 use litefs_py_api::requests::{Barrier, GetApplication, Timeout};
@@ -62,7 +62,7 @@ pub fn run_watchdog(args: &WatchdogArgs) -> Result<(), Failure> {
     );
     let watch = async || {
         let payload = match &args.application {
-            Some(name) => Payload::installed(name)?.ok_or(std::io::ErrorKind::NotFound)?,
+            Some(name) => Payload::load_installed(name)?.ok_or(std::io::ErrorKind::NotFound)?,
             None => Payload::from_command(args.command.clone()),
         };
         let isolation = args.isolation.clone().unwrap_or_default();
@@ -111,7 +111,7 @@ pub struct PermitArgs {
     #[arg(long)]
     application: Option<String>,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
 }
 
 /// Runs `run-permit`, which succeeds if the service may start, and prepares that start. It is the service's
@@ -142,7 +142,7 @@ fn await_firewall(name: &str) -> Result<(), Failure> {
 fn record_package_versions(name: &str) -> Result<(), Failure> {
     // A service with `RootDirectory=` cannot read the guard's file that describes the payload. The guard then records
     // the versions a little later.
-    if let Ok(Some(payload)) = Payload::installed(name) {
+    if let Ok(Some(payload)) = Payload::load_installed(name) {
         payload.record_software()?;
     }
     Ok(())
@@ -150,7 +150,7 @@ fn record_package_versions(name: &str) -> Result<(), Failure> {
 
 /// Returns whether the cluster has no application of this name, so that its service needs no permit any more. It is false
 /// if the node cannot be asked.
-fn is_forgotten(target: &Target, name: &str) -> bool {
+fn is_forgotten(target: &NodeArgs, name: &str) -> bool {
     let is_not_found = block_on(async {
         let client = target.client().await?;
         // The barrier makes the node catch up with the cluster, so that its answer is not stale.

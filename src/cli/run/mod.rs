@@ -13,7 +13,7 @@ mod node;
 use std::ffi::OsString;
 use std::sync::Arc;
 
-use super::target::Target;
+use super::target::NodeArgs;
 use super::{Exit, Failure, block_on, logging};
 use litefs_py_base::applications::check_name;
 use litefs_py_guard::{self as guard, GuardError, GuardExit, GuardProcess, Options, Settings};
@@ -28,7 +28,7 @@ pub struct Args {
     #[command(flatten)]
     options: Options,
     #[command(flatten)]
-    target: Target,
+    target: NodeArgs,
     /// The command and its arguments. It has to stay in the foreground.
     #[arg(last = true, group = "payload")]
     command: Vec<OsString>,
@@ -89,7 +89,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 
 /// Creates the state that lasts as long as the guard's process, such as its connection to the node and its listening
 /// ports.
-pub async fn open_guard_process(target: &Target, name: &str) -> Result<GuardProcess, Failure> {
+pub async fn open_guard_process(target: &NodeArgs, name: &str) -> Result<GuardProcess, Failure> {
     let api = ApiNode { client: target.client().await?, name: name.to_owned() };
     Ok(GuardProcess::new(Arc::new(api))?)
 }

@@ -19,7 +19,7 @@ use litefs_py_base::applications::{
 };
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_guard::Node;
-use litefs_py_mesh::output_gate::{Counters, counters_path};
+use litefs_py_mesh::output_gate::{CountersReader, counters_path};
 use litefs_py_mesh::relay::Side;
 
 /// A client of the node's API, for the guard of the application `name`.
@@ -58,9 +58,9 @@ impl Node for ApiNode {
         Box::pin(self.send(ReportInstance { name: self.name.clone(), body: Json(report.clone()) }))
     }
 
-    fn counters(&self, epoch: u64) -> io::Result<Counters> {
+    fn counters(&self, epoch: u64) -> io::Result<CountersReader> {
         match &self.client.address {
-            Address::Socket(socket) => Counters::open(&counters_path(socket, epoch)),
+            Address::Socket(socket) => CountersReader::open(&counters_path(socket, epoch)),
             Address::Tcp(_) => {
                 Err(io::Error::other("the guard does not use the node's Unix socket"))
             }

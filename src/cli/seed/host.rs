@@ -19,7 +19,7 @@ use crate::backup::new_cluster::RestoreArgs;
 use crate::config_file::load_config;
 use crate::join::{self, NodeSetup};
 use crate::output::eprint_line;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure, block_on};
 use litefs_py_api::requests::{
     CreateToken, GetStatus, Json, ListMembers, RemoveMember, SwitchOver, SwitchoverBody, Timeout,
@@ -56,7 +56,7 @@ pub struct LocalMachine {
     /// This machine's entry in the seed.
     pub machine: Machine,
     /// The address of this machine's node for API requests, and the path of its configuration. The node may not run yet.
-    pub target: Target,
+    pub target: NodeArgs,
     /// Whether this machine is founding or joining right now. It is set before a member is asked for a token. Otherwise
     /// the seed's first machine could take this one for blank, and found a second cluster.
     pub is_entering: AtomicBool,
@@ -80,7 +80,7 @@ impl LocalMachine {
             seed,
             origin,
             machine,
-            target: Target::for_config(config),
+            target: NodeArgs::for_config(config),
             is_entering: AtomicBool::new(false),
             migration_lock: Mutex::new(()),
         })
@@ -289,7 +289,7 @@ pub fn enter(local: &LocalMachine) -> Result<EnterOutcome, Failure> {
     );
     // If the containers of `serve` have all lost their volumes, they found the cluster anew with the data of its backup.
     let backup = match (&step, local.origin) {
-        (Step::FoundCluster, SeedOrigin::Peers) => {
+        (Step::CreateCluster, SeedOrigin::Peers) => {
             RestoreArgs::from_own_backup(settings, &seed.cluster)?
         }
         _ => RestoreArgs::default(),

@@ -23,7 +23,7 @@ use crate::seed::host::LocalMachine;
 use crate::{Exit, Failure, file_failure};
 use litefs_py_base::engine::{MemberRole, ProblemKind, SafetyProblem, Status};
 use litefs_py_config::{Config, EngineKind};
-use litefs_py_guard::health::{Check, Health, HealthUrl, Probe};
+use litefs_py_guard::health::{Check, HealthSettings, HealthUrl, Probe};
 use litefs_py_guard::{STEADY_TIME, is_mounted};
 use litefs_py_node::{ContainerProblems, application_problem, is_application_problem};
 use litefs_py_seed::exchange::Host;
@@ -51,7 +51,7 @@ pub struct Monitor<'a> {
     local: &'a LocalMachine,
     engine: EngineKind,
     /// The health check, if `--health` has given a URL.
-    health: Option<Health>,
+    health: Option<HealthSettings>,
     /// The directory beneath the mount, which was opened before anything was mounted on it. It is `None` if that was
     /// impossible.
     directory_beneath_mount: Option<File>,
@@ -69,7 +69,7 @@ impl<'a> Monitor<'a> {
         config: &Config,
         url: Option<HealthUrl>,
     ) -> Result<Self, Failure> {
-        let health = url.map(|url| Health {
+        let health = url.map(|url| HealthSettings {
             probe: Probe::Url(url),
             interval: CHECK_INTERVAL,
             timeout: CHECK_TIMEOUT,

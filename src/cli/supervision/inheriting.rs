@@ -59,8 +59,7 @@ pub fn node_program(config: &Path, fd_store: &FdStore) -> Result<Program, StartE
 }
 
 /// Builds a subcommand of this program that dies with this process, and does not inherit its connection to systemd.
-// RENAME unmanaged_command -> own_subcommand
-pub fn unmanaged_command(arguments: &[&OsStr]) -> io::Result<Command> {
+pub fn own_subcommand(arguments: &[&OsStr]) -> io::Result<Command> {
     command_with(&[&[own_program()?.as_os_str()], arguments].concat(), None)
 }
 

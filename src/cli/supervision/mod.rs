@@ -24,7 +24,7 @@ use litefs_py_config::LogLevel;
 use litefs_py_supervision::{Order, Service, reap_orphans};
 
 pub use fd_store::FdStore;
-pub use inheriting::{ChildArgs, node_program, run_child, unmanaged_command};
+pub use inheriting::{ChildArgs, node_program, own_subcommand, run_child};
 
 /// The delay before a node that has ended by itself is restarted, which is the same as in its systemd unit.
 const RESTART_DELAY: Duration = Duration::from_millis(100);

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use crate::config_file::load_config;
 use crate::output::print;
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{CONFIG_PATH, Exit, Failure, file_failure};
 use litefs_py_base::engine::UpgradeStage;
 use litefs_py_base::upgrade::UpgradeClaim;
@@ -102,7 +102,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
     let machine = Machine {
         name: config.node.name,
         data_dir: config.data_dir,
-        target: Target::for_config(&litefs_py_guard::normalize(&args.config)),
+        target: NodeArgs::for_config(&litefs_py_guard::normalize(&args.config)),
         timeout: args.timeout,
     };
     let mut stored_claim =

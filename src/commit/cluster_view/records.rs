@@ -24,23 +24,24 @@ impl ClusterView<'_> {
     ///
     /// Returns `None` if a later transaction has folded some of them, and this node has dropped those from memory. The
     /// reader then has to begin again with the newest tree.
-    // RENAME batches_on -> batches_on_top_of
-    pub fn batches_on(self, tree_txid: Txid, after_index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
+    pub fn batches_on_top_of(
+        self,
+        tree_txid: Txid,
+        after_index: u64,
+    ) -> Option<Vec<Arc<LoggedBatch>>> {
         self.shared.batches.lock().on_top_of(tree_txid.0, after_index)
     }
 
     /// Drops the batches from memory that are folded as of `tree_txid`, and returns those that the cluster still keeps.
     /// This node's readers must already see that transaction.
-    // RENAME unfolded_batches -> prune_and_list_batches
-    pub fn unfolded_batches(self, tree_txid: Txid) -> Vec<Arc<LoggedBatch>> {
+    pub fn prune_and_list_batches(self, tree_txid: Txid) -> Vec<Arc<LoggedBatch>> {
         let mut batches = self.shared.batches.lock();
         batches.drop_folded(tree_txid.0);
         batches.in_state()
     }
 
     /// The number of this node's last record in a directory that the log has in a batch, or 0 if there is none.
-    // RENAME logged_number -> last_logged_record_number
-    pub fn logged_number(self, directory: &str) -> i64 {
+    pub fn last_logged_record_number(self, directory: &str) -> i64 {
         self.shared
             .batches
             .lock()

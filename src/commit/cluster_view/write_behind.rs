@@ -8,12 +8,12 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use super::ClusterView;
-use crate::pending::{AllPending, DraftSource};
+use crate::pending::{DraftSource, PendingQueues};
 use litefs_py_base::transfer::TransferError;
 
 impl<'a> ClusterView<'a> {
     /// The queues of the commits and records that no quorum has yet.
-    pub fn pending(self) -> &'a AllPending {
+    pub fn pending(self) -> &'a PendingQueues {
         &self.shared.pending
     }
 
@@ -45,7 +45,7 @@ impl<'a> ClusterView<'a> {
     /// Makes the application's later output wait for a write to the open file at this path. It does nothing without
     /// write-behind. Call it with the lock of the file's draft.
     pub fn add_draft_write(self, path: &[u8]) {
-        if let Some(epoch) = self.own_epoch(path)
+        if let Some(epoch) = self.sole_writer_epoch(path)
             && let Some(queue) = self.shared.pending.counted_queue(epoch)
         {
             queue.add_draft_write();

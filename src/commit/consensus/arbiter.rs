@@ -238,7 +238,7 @@ impl Arbiter {
     fn grant(&self, term: u64, database: &DatabaseName, node: NodeId, ticket: Ticket) {
         let index = (self.last_index)(database);
         // The node has to apply the entry `index` before it writes, so messages to it must not wait for a batch.
-        self.group.expedite(node);
+        self.group.skip_batching_for(node);
         let request = QueuedRequest { database: database.clone(), node, ticket };
         let waiting_call = match self.leading.lock().as_mut() {
             Some(leading) if leading.term == term => leading.waiting_calls.remove(&request),
@@ -298,7 +298,7 @@ impl Arbiter {
     ) -> LockAnswer {
         // No lock goes to a node that the leader cannot call, because it could not be recalled from there. Nor is one
         // granted while the leader has no contact with a quorum, because the node could not commit anyway.
-        if !self.group.reaches(node) || !self.group.in_touch() {
+        if !self.group.can_reach(node) || !self.group.has_quorum_contact() {
             tokio::time::sleep(RETRY_DELAY).await;
             return LockAnswer::Waiting;
         }
@@ -351,7 +351,7 @@ impl Arbiter {
         // `recall` would send nothing, because the table no longer has the node as the holder.
         self.runtime.spawn(async move {
             let request = LockTicket { term, database, ticket };
-            while arbiter.group.reaches(node)
+            while arbiter.group.can_reach(node)
                 && RecallCall::call(&*arbiter.group, node, &request, CALL_TIMEOUT).await.is_err()
             {
                 tokio::time::sleep(RETRY_DELAY).await;

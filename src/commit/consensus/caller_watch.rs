@@ -85,12 +85,11 @@ struct NewWaiters {
 
 /// Watches the callers of all waiting calls of a node.
 #[derive(Clone, Default)]
-// RENAME Callers -> CallerWatcher
-pub struct Callers {
+pub struct CallerWatcher {
     new_waiters: Arc<Mutex<NewWaiters>>,
 }
 
-impl Callers {
+impl CallerWatcher {
     /// Waits for an interruption that is at least as severe as `mildest`. It can be awaited on any executor.
     pub async fn until_interrupted(&self, caller: Caller, mildest: Interruption) -> Interruption {
         // The caller is in another PID namespace, where the daemon cannot watch it.
@@ -190,7 +189,7 @@ mod tests {
 
     #[test]
     fn one_thread_watches_for_as_long_as_a_call_waits() {
-        let callers = Callers::default();
+        let callers = CallerWatcher::default();
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let wait = |id| callers.until_interrupted(Caller::Thread(id), Interruption::CtrlC).boxed();
         let [mut killed, mut spared] = [child.id(), std::process::id()].map(wait);

@@ -58,7 +58,9 @@ impl QuorumContact {
     pub async fn confirm(&self) -> bool {
         let began = Instant::now();
         while !self.ask().await {
-            if self.group.silence() >= SILENCE_MAX || began.elapsed() >= STALL_TIMEOUT {
+            if self.group.time_without_quorum_contact() >= SILENCE_MAX
+                || began.elapsed() >= STALL_TIMEOUT
+            {
                 return false;
             }
         }
@@ -74,7 +76,7 @@ impl QuorumContact {
 
     /// Whether a quorum has answered so recently that a change may be tried.
     pub fn has_recent_quorum(&self) -> bool {
-        self.group.silence() < SILENCE_MAX
+        self.group.time_without_quorum_contact() < SILENCE_MAX
     }
 
     /// Waits until [`Self::has_recent_quorum`]. A thousand such waits cost as much as one.
@@ -90,7 +92,9 @@ impl QuorumContact {
         if self.is_fresh() {
             return true;
         }
-        if self.group.in_touch() && self.group.read_index(READ_INDEX_TIMEOUT).await.is_ok() {
+        if self.group.has_quorum_contact()
+            && self.group.read_index(READ_INDEX_TIMEOUT).await.is_ok()
+        {
             self.note_answer();
             return true;
         }

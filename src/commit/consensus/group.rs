@@ -83,18 +83,15 @@ pub trait Group: Send + Sync + 'static {
     }
 
     /// Whether this node can call `node`, as far as it knows. That says nothing about the other direction.
-    // RENAME reaches -> can_reach
-    fn reaches(&self, node: NodeId) -> bool;
+    fn can_reach(&self, node: NodeId) -> bool;
 
     /// Whether this node had contact within the last few seconds: with a quorum if it leads, and otherwise with the
     /// leader. Without contact, a commit on this node would not be decided soon.
-    // RENAME in_touch -> has_quorum_contact
-    fn in_touch(&self) -> bool;
+    fn has_quorum_contact(&self) -> bool;
 
     /// For how long this node has had no such contact. The default only distinguishes "not at all" from "for ever".
-    // RENAME silence -> time_without_quorum_contact
-    fn silence(&self) -> Duration {
-        if self.in_touch() { Duration::ZERO } else { Duration::MAX }
+    fn time_without_quorum_contact(&self) -> Duration {
+        if self.has_quorum_contact() { Duration::ZERO } else { Duration::MAX }
     }
 
     /// How long a sync of the log takes at present.
@@ -110,8 +107,7 @@ pub trait Group: Send + Sync + 'static {
     fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>>;
 
     /// Tells the leader that a program on `node` waits for the log, so that no message to it is delayed for batching.
-    // RENAME expedite -> skip_batching_for
-    fn expedite(&self, _node: NodeId) {}
+    fn skip_batching_for(&self, _node: NodeId) {}
 
     /// Calls another node's [`crate::Service`].
     fn call(

@@ -148,8 +148,7 @@ impl Proposer {
 
     /// Makes sure that no id is used again which the state machine's `state` already knows from this node. Call it when
     /// a state takes the place of log entries, as a snapshot does.
-    // RENAME note_state -> skip_used_ids
-    pub(crate) fn note_state(&self, state: &State) {
+    pub(crate) fn skip_used_ids(&self, state: &State) {
         if let Some(id) = state.last_transaction_of(self.group.own_id()) {
             self.ids.note_used(id);
         }
@@ -241,7 +240,9 @@ impl Proposer {
             decided: Arc::clone(&decided),
             timed_out: false,
             // A database has no incarnation (the id of one life of its name) before its first commit.
-            creates_database: command.commit().is_some_and(|commit| commit.incarnation.is_none()),
+            creates_database: command
+                .single_commit()
+                .is_some_and(|commit| commit.incarnation.is_none()),
             database: command.databases().next().cloned(),
             origin,
         };
@@ -387,14 +388,12 @@ impl Proposer {
     }
 
     /// How many transactions have become indeterminate since the start.
-    // RENAME indeterminate -> indeterminate_count
-    pub fn indeterminate(&self) -> u64 {
+    pub fn indeterminate_count(&self) -> u64 {
         self.indeterminate.total()
     }
 
     /// The most recent indeterminate transactions, with their outcomes.
-    // RENAME open_outcomes -> recent_indeterminate
-    pub fn open_outcomes(&self) -> Vec<Indeterminate> {
+    pub fn recent_indeterminate(&self) -> Vec<Indeterminate> {
         self.indeterminate.recent()
     }
 }

@@ -91,7 +91,7 @@ impl StagedPayload {
         let send = async |node: NodeId| self.send_once(group, node).await.ok().map(|()| node);
         let began = Instant::now();
         let quorum = group.write_quorum_set();
-        let reachable = group.others().into_iter().filter(|node| group.reaches(*node));
+        let reachable = group.others().into_iter().filter(|node| group.can_reach(*node));
         let mut transfers: FuturesUnordered<_> = reachable.map(send).collect();
         let mut holders = BTreeSet::from([group.own_id()]);
         while !quorum.is_met(|node| holders.contains(&node)) {

@@ -68,7 +68,7 @@ impl<'a> Applier<'a> {
         } else {
             if uses_wal {
                 // The transaction changes the page size. A WAL has pages of one size, so it is checkpointed and ended.
-                self.storage.store().exclusive_use().end_wal()?;
+                self.storage.store().exclusive_use().on_unlink()?;
             }
             self.storage.store().apply_in_place_with(reader, queued.entry, progress)?;
             // The transaction may have changed the journal mode in the first page.
@@ -91,19 +91,19 @@ impl<'a> Applier<'a> {
     /// If the files of a database that is not served yet are damaged, it is marked as *lost*, and is later fetched from
     /// another node. Any other failure stops the process, because a committed entry can be neither skipped nor refused.
     pub fn handle_failure(self, queued: &Queued, error: &StoreError) {
-        let was_cancelled = self.storage.shared().work.was_ended(self.storage.name());
+        let was_cancelled = self.storage.shared().work.was_cancelled(self.storage.name());
         if was_cancelled {
             // A stop of the node has cancelled the job. The applier keeps its locks, so nobody sees a part of the
             // transaction, and no later one is applied.
             return;
         }
         let mut state = self.monitor.lock();
-        if state.gate.life == LifeStage::Deleted {
+        if state.gate.stage == LifeStage::Deleted {
             // The files were removed while the entry was being applied.
             state.gate.stop_applying();
             return tracing::debug!(database = %self.storage.name(), %error, "the database was deleted while a transaction was being applied");
         }
-        if state.gate.life == LifeStage::Serving || !error.is_damage() {
+        if state.gate.stage == LifeStage::Serving || !error.is_damage() {
             drop(state);
             self.storage.error_log().exit_to_recover("applying", error);
         }
@@ -127,7 +127,7 @@ impl<'a> Applier<'a> {
             return;
         }
         let behind_ms = behind.as_millis();
-        let resizes = state.gate.next_resizes(self.storage.store().page_size());
+        let resizes = state.gate.next_changes_page_size(self.storage.store().page_size());
         let readers_can_block = !self.storage.is_wal() || resizes;
         if !readers_can_block
             || !self.storage.error_log().may_warn("a read transaction that is in the way")
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn an_entry_that_leads_elsewhere_makes_a_replaying_database_lost() {
         let (source, _) = TestNode::with_database();
-        let commit = source.group.proposed.lock()[0].commit().unwrap().clone();
+        let commit = source.group.proposed.lock()[0].single_commit().unwrap().clone();
         let node = TestNode::replaying();
         let database = node.create("app.db");
         let queued = Queued {

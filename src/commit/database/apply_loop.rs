@@ -59,7 +59,7 @@ impl Database {
                 state.lock_caches.offer_read_mark(&self.storage, state.gate.locks(), None);
                 let incarnation = queued.incarnation;
                 let index = queued.entry.index;
-                self.step_gate(state, Event::Applied { incarnation, index }, deferred);
+                self.step_gate(state, Event::TransactionApplied { incarnation, index }, deferred);
                 // At the start, a thread waits for the end of the log's replay before it lets applications in.
                 if !state.gate.is_open_to_applications() && state.gate.is_replayed() {
                     self.monitor.notify_replayed();
@@ -90,7 +90,7 @@ impl Database {
                 return None;
             }
             let page_size = self.store.page_size();
-            let resizes = state.gate.next_resizes(page_size);
+            let resizes = state.gate.next_changes_page_size(page_size);
             // Programs with this project's SQLite library keep their read locks between transactions. A change of the
             // page size excludes all readers, so those locks are taken back from every owner.
             let locks_to_recall = resizes.then_some(READ_LOCKS);
@@ -108,13 +108,13 @@ impl Database {
     fn defer_for_tree(self: &Arc<Self>, index: u64) -> bool {
         // `lagging` lists the databases whose readers are behind the log. If the tree is not among them, nothing waits.
         let Some(tree) = self.lagging.tree() else { return false };
-        if self.name.is_tree() || tree.monitor.shows(index) {
+        if self.name.is_tree() || tree.monitor.is_visible(index) {
             return false;
         }
         if !self.is_apply_scheduled.swap(true, Ordering::SeqCst) {
             let database = Arc::clone(self);
             self.shared.runtime.spawn(async move {
-                tree.monitor.until_shown(index).await;
+                tree.monitor.until_visible(index).await;
                 tokio::task::spawn_blocking(move || database.apply_as_scheduled());
             });
         }
@@ -125,7 +125,8 @@ impl Database {
     /// loop for when they have. The kernel caches the names in a directory that only this node may change
     /// ([`crate::sole_writer`]). Once that right has ended, another node's change would make those names stale.
     fn defer_for_name_cache(self: &Arc<Self>) -> bool {
-        let time_to_expiry = if self.name.is_tree() { self.shared.cache_time_left() } else { None };
+        let time_to_expiry =
+            if self.name.is_tree() { self.shared.sole_writer_cache_time_left() } else { None };
         let Some(time_to_expiry) = time_to_expiry else { return false };
         self.run_after(time_to_expiry, Self::apply_in_background);
         true

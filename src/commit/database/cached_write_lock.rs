@@ -43,7 +43,7 @@ impl Database {
         // A program with `locking_mode=EXCLUSIVE` keeps its locks by itself, and needs no cache.
         let shares_wal = state.gate.hold.is_some_and(|hold| !state.gate.writes_alone(&hold));
         // `own_epoch` is `Some` if the database is in the directory of an application that runs on this node.
-        if shares_wal && self.shared.own_epoch(self.name.as_str().as_bytes()).is_some() {
+        if shares_wal && self.shared.sole_writer_epoch(self.name.as_str().as_bytes()).is_some() {
             if let Some(word) = cache.write_lock() {
                 CachedLock(word).grant();
             }
@@ -96,9 +96,10 @@ impl Database {
         state: &mut State,
         deferred: &mut Deferred,
     ) {
-        let cache = state.lock_caches.of_writer(&state.gate).filter(|cache| cache.writes_again());
+        let cache =
+            state.lock_caches.of_writer(&state.gate).filter(|cache| cache.has_retaken_write_lock());
         let Some(cache) = cache.cloned() else { return };
-        if state.gate.hold.as_ref().is_some_and(Hold::has_committed) {
+        if state.gate.hold.as_ref().is_some_and(Hold::was_told_success) {
             self.step_gate(state, Event::WritesAgain, deferred);
             // A writer that caches its lock uses the shared wal-index.
             let has_private_index = false;

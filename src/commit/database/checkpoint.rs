@@ -96,7 +96,7 @@ impl Database {
 
     /// Copies as many pages as the readers allow, and restarts the WAL if writers would keep it growing.
     pub(super) fn run_checkpoint(&self, turn: &CheckpointTurn<'_>) -> Result<(), StoreError> {
-        let _no_new_tail = self.without_tail();
+        let _no_new_tail = self.try_drain_tail();
         self.run_passive_checkpoint(turn)?;
         self.restart_busy_wal()
     }
@@ -105,8 +105,7 @@ impl Database {
     /// or has refused the commits and they are not undone yet. A checkpoint then finds the database busy.
     ///
     /// Until the returned guard is dropped, new commits wait for the log instead of becoming pending.
-    // RENAME without_tail -> try_drain_tail
-    pub(crate) fn without_tail(&self) -> Suspension {
+    pub(crate) fn try_drain_tail(&self) -> Suspension {
         let suspension = self.shared.pending.suspend(Some(&self.name));
         if self.monitor.lock().gate.tail != Tail::Empty {
             self.shared.start_flush(&self.name);

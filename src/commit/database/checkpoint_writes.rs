@@ -28,7 +28,7 @@ pub fn checkpoint_write(
 /// Fails an application's checkpoint while the daemon copies the database without locks, as for a backup. The daemon
 /// cannot get a read lock while a program has the database to itself, so the checkpoint would overwrite what it reads.
 fn refuse_if_daemon_reads(storage: &Storage, state: &State) -> Result<(), Errno> {
-    if !state.gate.locks().is_read_beside() {
+    if !state.gate.locks().daemon_reads_during_exclusive_use() {
         return Ok(());
     }
     storage.error_log().refusal(
@@ -49,6 +49,6 @@ pub fn checkpoint_truncate(storage: &Storage, state: &State, len: u64) -> Result
         state.transaction.as_ref().is_some_and(|transaction| transaction.has_private_index);
     // An application with a wal-index in its own memory does not update the shared one.
     let indexed =
-        if has_private_index { storage.store().exclusive_use().mark_backfilled() } else { Ok(()) };
+        if has_private_index { storage.store().exclusive_use().on_checkpoint() } else { Ok(()) };
     indexed.map_err(|error| storage.error_log().errno(&error))
 }

@@ -41,7 +41,7 @@ impl Database {
         self.monitor.lock().unresponsive_leader.note_answer(current.leader, answer);
         match answer {
             LockAnswer::Granted { index } => {
-                return self.step(Event::Granted { ticket, term: current.term, index });
+                return self.step(Event::ClusterLockGranted { ticket, term: current.term, index });
             }
             LockAnswer::Waiting => self.refresh_lock_holder(current),
             LockAnswer::NotLeader => {
@@ -50,7 +50,7 @@ impl Database {
             }
         }
         // The gate calls again if it still wants the lock.
-        self.step(Event::NotGranted { ticket });
+        self.step(Event::ClusterLockNotGranted { ticket });
     }
 
     /// Finds out in the background which program on which other node holds the lock.

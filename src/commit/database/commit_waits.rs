@@ -11,7 +11,7 @@ use futures::FutureExt;
 use super::lifecycle::Database;
 use super::withheld::{CommitStage, JournalOperation, Withheld};
 use crate::consensus::caller_watch::{CALLER_POLL_INTERVAL, Caller};
-use crate::consensus::wait_limit::{WaitLimit};
+use crate::consensus::wait_limit::WaitLimit;
 use crate::file_api::Errno;
 use crate::settings::Settings;
 

@@ -89,7 +89,7 @@ fn replace_or_doom(storage: &Storage, state: &mut State, tracker: Result<WriteTr
     match tracker {
         Ok(tracker) => replace_transaction(storage, state, tracker),
         // The writes cannot be tracked, so all further ones fail.
-        Err(_) => state.gate.doom_writer(),
+        Err(_) => state.gate.doom_in_any_phase(),
     }
 }
 
@@ -102,7 +102,7 @@ pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
         storage
             .store()
             .exclusive_use()
-            .forget_frames()
+            .on_truncate()
             .map_err(|error| storage.error_log().errno(&error))?;
     }
     storage.set_len(FileKind::Wal, 0)?;

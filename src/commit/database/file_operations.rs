@@ -95,7 +95,7 @@ impl DatabaseFiles for Database {
             return Err(Errno(libc::EROFS));
         }
         let mut state = self.monitor.lock();
-        if state.gate.life == LifeStage::Deleted {
+        if state.gate.stage == LifeStage::Deleted {
             return Err(Errno(libc::ENOENT));
         }
         state.refuse_if_unavailable(&self.storage)?;
@@ -278,7 +278,7 @@ impl DatabaseFiles for Database {
     }
 
     /// Creates the shared memory of a program's lock cache. Returns `None` if the program gets none.
-    fn lock_cache(&self, request: LockRequest) -> Option<File> {
+    fn create_lock_cache(&self, request: LockRequest) -> Option<File> {
         lock_caches::begin_lock_cache(&self.weak_self.upgrade()?, request)
     }
 
@@ -305,12 +305,12 @@ impl DatabaseFiles for Database {
 
     // ---- Who uses the database
 
-    fn is_open(&self) -> bool {
+    fn has_open_handles(&self) -> bool {
         !self.monitor.lock().handles.is_empty()
     }
 
     /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
-    fn is_used(&self) -> bool {
+    fn is_used_by_sqlite(&self) -> bool {
         self.monitor.lock().handles.is_used()
     }
     fn database_use(&self) -> DatabaseUse {
@@ -350,7 +350,7 @@ impl DatabaseFiles for Database {
     }
 
     /// Records that this process has looked for a file beside the database, and so is no longer unproven.
-    fn prove_reach(&self, pid: u32) {
+    fn note_directory_lookup(&self, pid: u32) {
         let mut state = self.monitor.lock();
         for (handle, reader_pid) in state.handles.unproven_readers(state.gate.locks()) {
             if reader_pid == pid {
@@ -360,28 +360,29 @@ impl DatabaseFiles for Database {
         state.record_for_restart(&self.storage);
     }
 
-    fn await_proof(&self, pid: u32, timeout: Duration, reply: Reply<()>) {
+    fn await_directory_lookup(&self, pid: u32, timeout: Duration, reply: Reply<()>) {
         directory_check::await_proof(self, pid, Instant::now() + timeout, reply);
     }
 
     // ---- Programs that read only the database file, such as `cp`
 
     /// Whether the WAL has transactions that the database file lacks.
-    fn has_frames(&self) -> bool {
+    fn has_uncheckpointed_frames(&self) -> bool {
         self.storage.has_frames()
     }
 
     /// The size that the database file has once the WAL is copied into it, or `None` if the WAL has nothing to copy.
-    fn complete_size(&self) -> Option<u64> {
+    fn size_after_checkpoint(&self) -> Option<u64> {
         // The WAL's tail has the commits that the Raft log has not decided yet. If there are any, the last one counts.
         let pages = self.store.history().tail().map_or(self.store.pages(), |tail| tail.tip.pages);
-        self.has_frames().then(|| u64::from(pages) * u64::from(self.store.page_size()))
+        self.has_uncheckpointed_frames()
+            .then(|| u64::from(pages) * u64::from(self.store.page_size()))
     }
 
     /// Whether such a program gets all transactions. It does if the WAL has nothing to copy, or if the mount answers
     /// reads of the database file with the newer pages from the WAL.
     fn is_main_file_complete(&self) -> bool {
-        !self.has_frames() || self.store.wal().is_all_shown().unwrap_or(false)
+        !self.has_uncheckpointed_frames() || self.store.wal().is_all_shown().unwrap_or(false)
     }
 
     /// Makes [`Self::is_main_file_complete`] true, unless a program holds a lock on the database.
@@ -403,7 +404,7 @@ impl DatabaseFiles for Database {
         let files = self.storage.files()?;
         let file = self.storage.error_log().io(files.shm().try_clone())?;
         // `keeps` prevents the file from being replaced while it is in use.
-        Ok(ShmBacking { file, keeps: files })
+        Ok(ShmBacking { file, guard: files })
     }
 
     /// Records the number by which the kernel knows the file of [`Self::shm_backing`], for the next daemon.
@@ -420,7 +421,7 @@ impl DatabaseFiles for Database {
 
     /// Makes the daemon map the wal-index through the mount. On a kernel without FUSE passthrough, that is the only way to
     /// share its memory with the applications.
-    fn use_shm(&self, through_mount: File) -> Result<(), Errno> {
+    fn map_shm_through_mount(&self, through_mount: File) -> Result<(), Errno> {
         let Some(this) = self.weak_self.upgrade() else { return Err(Errno(libc::EIO)) };
         // The daemon must not write to the old mapping after its content was copied to the new one. Applications would
         // miss that write, and base their next transaction on older pages than the daemon assumes.
@@ -430,7 +431,7 @@ impl DatabaseFiles for Database {
     }
 
     /// Gives the database the means to invalidate the kernel's page cache.
-    fn use_cache(&self, cache: Arc<dyn KernelCache>) {
+    fn set_kernel_cache(&self, cache: Arc<dyn KernelCache>) {
         self.storage.set_kernel_cache(Arc::clone(&cache));
         // The store needs that too, and a way to take SQLite's locks for the daemon's own connections.
         self.store.ports().connect(self.daemon_locks(), cache);
@@ -485,7 +486,7 @@ fn while_quiescent(
 ) -> Result<(), StoreError> {
     let _no_checkpoint = database.checkpointer.lock();
     let deadline = Instant::now() + timeout;
-    while !database.monitor.lock().gate.lock_for_work(database.storage.gate_mode()) {
+    while !database.monitor.lock().gate.begin_maintenance(database.storage.gate_mode()) {
         if Instant::now() >= deadline {
             let what = "a transaction that is being applied did not finish in time";
             return Err(StoreError::Busy { name: database.name.clone(), what });
@@ -493,6 +494,6 @@ fn while_quiescent(
         std::thread::sleep(Duration::from_millis(1));
     }
     let outcome = work();
-    database.step(Event::WorkDone);
+    database.step(Event::MaintenanceDone);
     outcome
 }

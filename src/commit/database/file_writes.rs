@@ -137,13 +137,15 @@ fn sync_commit_index_and_write(
 ) {
     let this = Arc::clone(database);
     let entry = database.store.applied();
-    database.shared.runtime.spawn_blocking(move || match this.store.ports().sync_mark() {
-        Ok(()) => {
-            // This records the sync, so that the repeated write goes through.
-            this.monitor.lock().commit_index_synced_at = Some(entry);
-            database_write(&this, handle, offset, &data, reply);
+    database.shared.runtime.spawn_blocking(move || {
+        match this.store.ports().sync_committed_mark() {
+            Ok(()) => {
+                // This records the sync, so that the repeated write goes through.
+                this.monitor.lock().commit_index_synced_at = Some(entry);
+                database_write(&this, handle, offset, &data, reply);
+            }
+            Err(error) => reply(Err(this.storage.error_log().errno(&error))),
         }
-        Err(error) => reply(Err(this.storage.error_log().errno(&error))),
     });
 }
 

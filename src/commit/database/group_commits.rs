@@ -138,8 +138,8 @@ impl Database {
         // A group is proposed at once, and would overtake earlier write-behind commits or changes of ordinary files. Such
         // commits are sent now, because the normal path is going to wait for them.
         let earlier_commits =
-            self.shared.pending.flush_commits_before(self.name.as_str().as_bytes());
-        earlier_commits.is_none() && !self.shared.pending.has_records_before(&self.name)
+            self.shared.pending.flush_commits_preceding(self.name.as_str().as_bytes());
+        earlier_commits.is_none() && !self.shared.pending.has_records_preceding(&self.name)
     }
 
     /// Performs the write that completes a transaction, which belongs to the group from then on. Returns the number of
@@ -202,7 +202,7 @@ impl Database {
         base_frame: u32,
         tip: WalTip,
     ) -> Option<(Preview, impl FnOnce(TransactionId) -> Commit + use<>)> {
-        let frames = self.store.tail().between(base_frame, tip);
+        let frames = self.store.tail().latest_frames(base_frame, tip);
         // `errno` is called only because it logs the error.
         let frames = frames.inspect_err(|error| _ = self.storage.error_log().errno(error)).ok()?;
         let (source, base) = (PageSource::Pending(&frames), self.store.head());

@@ -22,7 +22,7 @@ use super::lifecycle::Database;
 use super::state::State;
 use crate::file_api::{Errno, Reply, WalRead};
 use litefs_py_logic::gate::LifeStage;
-use litefs_py_logic::group::{FrameRequest, FrameVerdict, GroupProgress};
+use litefs_py_logic::group::{FrameAnswer, FrameRequest, GroupProgress};
 use litefs_py_logic::sqlite::wal::{FRAME_HEADER_SIZE, HEADER_SIZE, frame_offset, frame_size};
 use litefs_py_store::TailStage;
 
@@ -95,12 +95,12 @@ impl Database {
         let pending = self.group_tail().filter(|tail| tail.stage != TailStage::Refused);
         let withdrawn = self.store.tail().withdrawn_group();
         // Nothing is undone or applied in a deleted database, so no request may wait for either.
-        let is_deleted = state.gate.life == LifeStage::Deleted;
+        let is_deleted = state.gate.stage == LifeStage::Deleted;
         Ok(GroupProgress {
             pending: pending.map(|tail| tail.base_frame + 1..=tail.tip.frame),
             withdrawn: withdrawn.map_err(|_| WITHDRAWN)?,
-            is_undone: !state.gate.tail.is_refused() || is_deleted,
-            visible_index: if is_deleted { u64::MAX } else { state.gate.visible },
+            is_undone: !state.gate.tail.needs_undo() || is_deleted,
+            visible_index: if is_deleted { u64::MAX } else { state.gate.visible_index },
         })
     }
 
@@ -125,21 +125,19 @@ impl Database {
         deferred: &mut Deferred,
     ) {
         let result = match request.read {
-            WalRead::Verdict { request: kind, frame } => match progress.verdict(kind, frame) {
-                FrameVerdict::Undecided => return state.group_commit.requests.push(request),
+            WalRead::Verdict { request: kind, frame } => match progress.answer(kind, frame) {
+                FrameAnswer::Wait => return state.group_commit.requests.push(request),
                 // The native library takes a successful read of one byte for "committed".
-                FrameVerdict::Committed => Ok(vec![1]),
-                FrameVerdict::Withdrawn => Err(WITHDRAWN),
+                FrameAnswer::Proceed => Ok(vec![1]),
+                FrameAnswer::Withdrawn => Err(WITHDRAWN),
             },
-            WalRead::Bytes { offset, len } | WalRead::Provisional { offset, len } => {
-                match progress.verdict(FrameRequest::Read, request.frame) {
-                    FrameVerdict::Undecided => return state.group_commit.requests.push(request),
-                    FrameVerdict::Committed => self.read_wal_now(offset, len),
-                    FrameVerdict::Withdrawn => {
-                        self.read_withdrawn(progress, request.frame, offset, len)
-                    }
-                }
-            }
+            WalRead::Bytes { offset, len } | WalRead::Provisional { offset, len } => match progress
+                .answer(FrameRequest::Read, request.frame)
+            {
+                FrameAnswer::Wait => return state.group_commit.requests.push(request),
+                FrameAnswer::Proceed => self.read_wal_now(offset, len),
+                FrameAnswer::Withdrawn => self.read_withdrawn(progress, request.frame, offset, len),
+            },
         };
         deferred.answer(request.reply, result);
     }

@@ -38,7 +38,7 @@ impl Database {
     /// Schedules a check for idleness without recording a use. This is for a program that only copied the file, such as
     /// `cp`. Its copy must not postpone the emptying of the WAL, so that a later copy finds the file complete.
     pub(super) fn schedule_idle_check(&self, state: &mut State) {
-        let is_gone = state.gate.life == LifeStage::Deleted;
+        let is_gone = state.gate.stage == LifeStage::Deleted;
         if !is_gone && state.handles.is_empty() && state.idle.arm() {
             self.run_after(IDLE_TIME, Self::close_if_idle);
         }
@@ -76,7 +76,7 @@ impl Database {
             }
             // The gate, the state machine with the database's locks, then releases the cluster-wide write lock.
             // Idle locks cost the leader time, because it goes through all held locks whenever it grants one.
-            self.step_gate(state, Event::Idle, deferred);
+            self.step_gate(state, Event::ClusterLockUnneeded, deferred);
             // If the database could not be closed, this schedules another attempt.
             if !self.is_closed() {
                 self.note_use(state);
@@ -180,7 +180,7 @@ mod tests {
         let (node, database) = TestNode::with_database();
         database.open(FileKind::Database, Handle(1), Access::Read).unwrap();
         node.commit(&database.name, "INSERT INTO a VALUES (1)");
-        node.runtime.block_on(database.monitor.until_shown(2));
+        node.runtime.block_on(database.monitor.until_visible(2));
         assert!(database.storage.has_frames());
         database.empty_wal_and_close().unwrap();
         assert!(!database.storage.has_frames() && !database.is_closed());

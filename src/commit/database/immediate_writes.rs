@@ -81,7 +81,7 @@ impl<'a> ImmediateWrites<'a> {
             .storage
             .store()
             .exclusive_use()
-            .end_wal()
+            .on_unlink()
             .map_err(|error| self.storage.error_log().errno(&error))?;
         if has_copied_frames {
             // Offset 0 with length 0 stands for the whole file.

@@ -81,7 +81,7 @@ fn fail_without_verdict(database: &Arc<Database>) {
             deferred.fail(withheld, Errno(libc::EIO));
         }
         // If the kernel has not sent that operation yet, it will fail as soon as it arrives.
-        database.step_gate(state, gate::Event::OutcomeOpen, deferred);
+        database.step_gate(state, gate::Event::FailedBeforeVerdict, deferred);
     });
 }
 
@@ -133,7 +133,7 @@ impl Database {
             .is_some_and(|hold| hold.application().is_some() && hold.phase != Phase::OutcomeOpen);
         if !does_writer_wait && let Some(stage @ CommitStage::Decided(_)) = state.stage() {
             *stage = CommitStage::Answered;
-            self.end_failed(state, gate::Event::Settled, deferred);
+            self.end_failed(state, gate::Event::LateVerdict, deferred);
         }
     }
 
@@ -149,7 +149,7 @@ impl Database {
         transaction.stage = CommitStage::Answered;
         match verdict {
             // If the database was deleted since, its entry is gone from the gate's queue, and the last arm applies.
-            Verdict::Accepted { index, .. } if state.gate.life != gate::LifeStage::Deleted => {
+            Verdict::Accepted { index, .. } if state.gate.stage != gate::LifeStage::Deleted => {
                 self.finish_accepted_inherited(state, withheld, index, deferred);
             }
             // The proposal never reached the log. Its frames are still in the WAL, so it can be proposed anew.

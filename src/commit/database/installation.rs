@@ -75,7 +75,7 @@ pub fn install(
         let resizes = content.page_size().is_some_and(|size| size != store.page_size());
         let appends = has_wal && !resizes;
         if has_wal && resizes {
-            store.exclusive_use().end_wal()?;
+            store.exclusive_use().on_unlink()?;
         }
         match content {
             // The sender has found that this node had the position `at`. Later entries have only advanced it from
@@ -83,14 +83,10 @@ pub fn install(
             Content::AlreadyPresent(at) if store.head().txid >= at.txid => {}
             Content::AlreadyPresent(_) => return Err(store.skipped_snapshot_error()),
             Content::Pages(pages) if appends => {
-                store.snapshot_installer().append_pages(pages.file(), entry, incarnation)?;
+                store.snapshot_installer().install_through_wal(pages.file(), entry, incarnation)?;
             }
             Content::Pages(pages) => {
-                store.snapshot_installer().install_pages_in_place(
-                    pages.file(),
-                    entry,
-                    incarnation,
-                )?;
+                store.snapshot_installer().install_into_file(pages.file(), entry, incarnation)?;
             }
         }
         if !appends {
@@ -108,5 +104,5 @@ fn installed(
     incarnation: Incarnation,
     entry: EntryId,
 ) {
-    database.step(Event::Installed { incarnation, index: entry.index });
+    database.step(Event::SnapshotInstalled { incarnation, index: entry.index });
 }

@@ -109,6 +109,6 @@ pub fn refuse_writer(storage: &Storage, state: &mut State, reason: &Refusal) -> 
     let kind = if holder.is_some() { "rollback journal" } else { "journal" };
     let pid = holder.unwrap_or(UNKNOWN_PID);
     storage.error_log().refusal(kind, pid, &reason.to_string());
-    state.gate.doom_writer();
+    state.gate.doom_in_any_phase();
     Errno(libc::EIO)
 }

@@ -39,7 +39,7 @@ impl WalSuspension {
     /// Suspends the WAL for `owner`, or ends the suspension if that is `None`.
     pub fn set_owner(&mut self, storage: &Storage, owner: Option<Owner>) -> Result<(), StoreError> {
         self.owner = owner;
-        storage.store().journal_choice().suspend_wal(owner.is_some());
+        storage.store().journal_choice().set_wal_suspended(owner.is_some());
         storage.refresh_journal_mode()
     }
 
@@ -99,7 +99,7 @@ pub fn save_mode_set_by_transaction(storage: &Storage, state: &State) {
     if has_left_wal == storage.store().journal_choice().is_wal_left() {
         return;
     }
-    storage.store().journal_choice().leave_wal(has_left_wal);
+    storage.store().journal_choice().set_wal_left(has_left_wal);
     tracing::info!(
         database = %storage.name(),
         "programs on this node use it {}",
@@ -123,7 +123,7 @@ impl State {
         self.wal_suspension.set_owner(storage, owner)?;
         // In WAL mode, the daemon keeps a lock on the wal-index, because SQLite truncates a wal-index that nobody else
         // has open. This takes that lock if the database is in WAL mode now.
-        self.gate.keep_wal(storage.gate_mode());
+        self.gate.hold_index_open(storage.gate_mode());
         self.record_for_restart(storage);
         Ok(())
     }

@@ -128,7 +128,7 @@ impl Database {
     /// The files do not match the log, or cannot be read.
     pub fn begin_to_serve(&self) -> Result<bool, store::StoreError> {
         let mut state = self.monitor.lock();
-        match state.gate.life {
+        match state.gate.stage {
             LifeStage::Replaying { .. } => {}
             LifeStage::Serving | LifeStage::Deleted => return Ok(true),
             LifeStage::Lost { .. } => {
@@ -150,8 +150,7 @@ impl Database {
     }
 
     /// Marks the database as deleted. Programs that have it open get errors from now on.
-// RENAME delete -> mark_deleted
-    pub(crate) fn delete(self: &Arc<Self>) {
+    pub(crate) fn mark_deleted(self: &Arc<Self>) {
         self.step(Event::Deleted);
     }
 

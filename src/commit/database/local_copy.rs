@@ -46,7 +46,7 @@ impl<'a> LocalCopy<'a> {
     /// Whether the files hold this incarnation as of the entry `index`, or of a later one.
     pub(super) fn holds_entry(self, incarnation: Incarnation, index: u64) -> bool {
         let state = self.monitor.lock();
-        !matches!(state.gate.life, LifeStage::Lost { .. })
+        !matches!(state.gate.stage, LifeStage::Lost { .. })
             && state.gate.incarnation == Some(incarnation)
             && self.storage.store().applied().index >= index
     }
@@ -54,7 +54,7 @@ impl<'a> LocalCopy<'a> {
     /// Whether the files hold this incarnation at this position, and nothing is queued.
     pub(crate) fn is_at(self, position: Position, incarnation: Incarnation) -> bool {
         let state = self.monitor.lock();
-        !matches!(state.gate.life, LifeStage::Lost { .. })
+        !matches!(state.gate.stage, LifeStage::Lost { .. })
             && !state.gate.is_applying()
             && state.gate.queue.is_empty()
             && state.gate.incarnation == Some(incarnation)
@@ -67,7 +67,7 @@ impl<'a> LocalCopy<'a> {
         let state = self.monitor.lock();
         let (EntryId { term, index }, head) = self.storage.store().history().applied_and_head();
         // Only a served database that is not being changed can be compared.
-        let is_settled = state.gate.life == LifeStage::Serving && !state.gate.is_applying();
+        let is_settled = state.gate.stage == LifeStage::Serving && !state.gate.is_applying();
         // An empty database, or one that `litefs-py convert` has made, has no entry yet.
         if !is_settled || index == 0 {
             return false;
@@ -95,7 +95,7 @@ impl Database {
         self.with_state(|state, deferred| {
             // Files that lag behind the log cannot be compared with it, so the last result stands.
             let lags = state.gate.is_applying() || !state.gate.queue.is_empty();
-            let is_diverged = contradicts || (lags && state.is_of_other_history(&self.storage));
+            let is_diverged = contradicts || (lags && state.is_diverged(&self.storage));
             state.diverged_head = is_diverged.then(|| self.store.head());
             if is_diverged {
                 // A reader with a cached lock would never ask again, and so never be refused.

@@ -93,7 +93,7 @@ fn note_request(storage: &Storage, state: &mut State, request: LockRequest) {
 fn begins_to_read(state: &State, request: LockRequest) -> bool {
     request.is_to_read()
         && is_sqlite_lock(request.range)
-        && !state.gate.locks().reads_database(request.owner)
+        && !state.gate.locks().holds_shared_lock(request.owner)
 }
 
 impl Database {

@@ -155,7 +155,7 @@ impl LtxBuilder<'_> {
         // The first pass finds the pages that really change, and the resulting checksum.
         let mut new_checksums = storage.store().changes(page_size, pages);
         let changed_pages = self.find_changed_pages(&reader, pages, written, |number, page| {
-            new_checksums.page(number, page)?;
+            new_checksums.add_page(number, page)?;
             Ok(())
         })?;
         if changed_pages.is_empty() && pages == storage.store().pages() {

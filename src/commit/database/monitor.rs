@@ -88,7 +88,7 @@ impl StateMonitor {
     }
 
     pub fn is_deleted(&self) -> bool {
-        self.state.lock().gate.life == LifeStage::Deleted
+        self.state.lock().gate.stage == LifeStage::Deleted
     }
 
     /// Whether the database is *lost*: its files were damaged, and no copy from another node has replaced them yet.
@@ -98,7 +98,7 @@ impl StateMonitor {
 
     /// The size that a lost database had, or `None` if it is not lost.
     pub(super) fn size_before_loss(&self) -> Option<u64> {
-        match self.state.lock().gate.life {
+        match self.state.lock().gate.stage {
             LifeStage::Lost { bytes } => Some(bytes),
             _ => None,
         }
@@ -119,7 +119,7 @@ impl StateMonitor {
 
     /// Whether this node has the cluster's write lock.
     pub fn holds_cluster_lock(&self) -> bool {
-        matches!(self.state.lock().gate.cluster, ClusterLock::Held(_))
+        matches!(self.state.lock().gate.cluster_lock, ClusterLock::Held(_))
     }
 
     /// Whether only this process has connections on this node, and none of them writes. That is known only in WAL mode,
@@ -137,7 +137,7 @@ impl StateMonitor {
 
     /// Whether the writer's transaction is proposed, and the log has neither accepted nor refused it yet.
     pub(crate) fn awaits_verdict(&self) -> bool {
-        self.state.lock().gate.hold.as_ref().is_some_and(Hold::is_undecided)
+        self.state.lock().gate.hold.as_ref().is_some_and(Hold::writer_awaits_verdict)
     }
 
     // ---- The queue
@@ -148,8 +148,7 @@ impl StateMonitor {
     }
 
     /// Waits for the end of the log's replay at the start, but no longer than [`REPLAY_POLL_INTERVAL`].
-    // RENAME wait_until_replayed -> wait_briefly_for_replay
-    pub(crate) fn wait_until_replayed(&self) {
+    pub(crate) fn wait_briefly_for_replay(&self) {
         let mut state = self.state.lock();
         // The wait has a timeout, because nothing notifies it if the database is deleted or lost meanwhile.
         let is_replaying = |state: &mut State| !state.gate.is_replayed();
@@ -179,7 +178,7 @@ impl StateMonitor {
     /// that covers all entries so far. Returns `None` if the database is not lost.
     pub(crate) fn begin_fetch(&self) -> Option<Incarnation> {
         let mut state = self.state.lock();
-        if !matches!(state.gate.life, LifeStage::Lost { .. }) {
+        if !matches!(state.gate.stage, LifeStage::Lost { .. }) {
             return None;
         }
         state.gate.queue.clear();
@@ -187,14 +186,12 @@ impl StateMonitor {
     }
 
     /// Whether a new reader on this node sees all transactions up to the log entry of this index.
-    // RENAME shows -> is_visible
-    pub fn shows(&self, index: u64) -> bool {
+    pub fn is_visible(&self, index: u64) -> bool {
         self.state.lock().gate.is_visible_up_to(index)
     }
 
     /// Waits until [`Self::is_visible`] is true.
-    // RENAME until_shown -> until_visible
-    pub async fn until_shown(&self, index: u64) {
+    pub async fn until_visible(&self, index: u64) {
         self.until(|gate| gate.is_visible_up_to(index)).await;
     }
 
@@ -244,8 +241,8 @@ mod tests {
     #[test]
     fn a_waiting_reader_goes_on_when_a_snapshot_drops_the_queue() {
         let monitor = with_queued(5);
-        assert!(monitor.shows(4));
-        let mut shown = Box::pin(monitor.until_shown(5));
+        assert!(monitor.is_visible(4));
+        let mut shown = Box::pin(monitor.until_visible(5));
         assert!(shown.as_mut().now_or_never().is_none());
         assert!(monitor.drop_queue_for_snapshot(EntryId { term: 1, index: 5 }));
         assert!(shown.now_or_never().is_some());

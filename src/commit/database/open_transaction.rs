@@ -96,7 +96,7 @@ impl WriteTracker {
         let wal = Wal(files.wal());
         // A *tip* is the end of a commit in the WAL: its last frame, and the WAL's salts.
         let (index_header, last_commit) = storage.store().restart_state().wal_ends()?;
-        let is_past_commit = hold.has_committed() || hold.has_pending_commit();
+        let is_past_commit = hold.was_told_success() || hold.has_pending_commit();
         let capture = match last_commit {
             // The last commit is this writer's own, and the writer has not unlocked yet.
             Some((tip, first_frame)) if is_past_commit => {
@@ -169,7 +169,7 @@ impl OpenTransaction {
         // `dirty` has the numbers of the written pages, in ascending order.
         let writes_first_page = commit.dirty.first() == Some(&1);
         // The replicated header says WAL, but this node has left WAL mode or is changing the mode.
-        let uses_journal_only_here = store.journal_choice().is_wal_unused();
+        let uses_journal_only_here = store.journal_choice().overrides_to_rollback();
         if uses_journal_only_here {
             // No node relies on the stored change counter of such a database. In WAL mode SQLite uses the wal-index, and
             // a node that has left WAL mode shows the transaction number in the counter's place.

@@ -41,7 +41,10 @@ impl Prerequisites {
             prepare_files_and_quorum(shared, name, payload, timeout, locks_directory);
         let pending_timeout =
             if locks_directory { timeout.or(Some(STALL_TIMEOUT)) } else { timeout };
-        Self { preparation: shared.after_pending(name, pending_timeout, preparation), batch }
+        Self {
+            preparation: shared.then_wait_for_pending(name, pending_timeout, preparation),
+            batch,
+        }
     }
 }
 
@@ -52,7 +55,7 @@ fn prepare_files_and_quorum(
     timeout: Option<Duration>,
     locks_directory: bool,
 ) -> Prerequisites {
-    let (commit_records, batch) = match shared.pending.batch_for_commit(name) {
+    let (commit_records, batch) = match shared.pending.announce_batch_for_commit(name) {
         // There are no earlier records, or they fit into the transaction's entry.
         Ok(batch) => (None, batch),
         // These records need log entries of their own.

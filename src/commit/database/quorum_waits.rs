@@ -38,8 +38,7 @@ impl Shared {
     ///
     /// The kernel keeps a directory locked while it waits for a call such as `unlink`. Such a call asks this before it
     /// proposes anything, because it can still fail at once then, and does not block the directory during an outage.
-    // RENAME confirmation -> quorum_check_if_needed
-    pub(crate) fn confirmation(self: &Arc<Self>) -> Option<BoxFuture<'static, bool>> {
+    pub(crate) fn quorum_check_if_needed(self: &Arc<Self>) -> Option<BoxFuture<'static, bool>> {
         if self.contact().is_fresh() {
             return None;
         }
@@ -49,7 +48,7 @@ impl Shared {
 
     /// Fails unless a quorum answers now. It can be awaited on any executor.
     pub async fn confirm_quorum(self: &Arc<Self>) -> Result<(), TransferError> {
-        let Some(confirmation) = self.confirmation() else { return Ok(()) };
+        let Some(confirmation) = self.quorum_check_if_needed() else { return Ok(()) };
         match self.runtime.spawn(confirmation).await {
             Ok(true) => Ok(()),
             _ => Err(unavailable("no quorum answers in time")),
@@ -59,7 +58,7 @@ impl Shared {
     /// Sends the pending commits that a change of this database must not overtake, without waiting for their verdict.
     pub(super) fn start_flush(&self, database: &DatabaseName) {
         // The call sends them even though its future is dropped.
-        drop(self.pending.flush_commits_before(database.as_str().as_bytes()));
+        drop(self.pending.flush_commits_preceding(database.as_str().as_bytes()));
     }
 
     /// Waits for the verdict on the pending commits that a change at this path must not overtake, and returns whether
@@ -72,7 +71,7 @@ impl Shared {
         path: &[u8],
         timeout: Duration,
     ) -> Result<bool, TransferError> {
-        let Some(committed) = self.pending.flush_commits_before(path) else { return Ok(true) };
+        let Some(committed) = self.pending.flush_commits_preceding(path) else { return Ok(true) };
         self.while_quorum_answers(committed, timeout).await
     }
 
@@ -100,7 +99,7 @@ impl Shared {
     ) -> Result<bool, TransferError> {
         let group = Arc::clone(&self.group);
         let silence = async move {
-            while group.silence() < SILENCE_MAX {
+            while group.time_without_quorum_contact() < SILENCE_MAX {
                 tokio::time::sleep(SILENCE_POLL_INTERVAL).await;
             }
         };
@@ -122,14 +121,14 @@ impl Shared {
     /// A `preparation` is the work that must return true before a proposal is sent, and `None` means that there is
     /// none. The result is a preparation that first runs the given one, and then waits up to `timeout` for those
     /// commits.
-    // RENAME after_pending -> then_wait_for_pending
-    pub(crate) fn after_pending(
+    pub(crate) fn then_wait_for_pending(
         &self,
         database: &DatabaseName,
         timeout: Option<Duration>,
         preparation: Option<BoxFuture<'static, bool>>,
     ) -> Option<BoxFuture<'static, bool>> {
-        let Some(decided) = self.pending.flush_commits_before(database.as_str().as_bytes()) else {
+        let Some(decided) = self.pending.flush_commits_preceding(database.as_str().as_bytes())
+        else {
             return preparation;
         };
         Some(Box::pin(async move {

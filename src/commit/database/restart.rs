@@ -73,7 +73,7 @@ pub fn resume(
 fn restore_wal_file(database: &Database, record: &RestartRecord<'_>) -> Result<(), StoreError> {
     let is_wal_open = record.open.values().any(|opened| opened.kind == FileKind::Wal);
     let has_wal = is_wal_open || database.store.handles().wal_len()? > 0;
-    database.store.journal_choice().show_wal(has_wal);
+    database.store.journal_choice().set_wal_shown(has_wal);
     Ok(())
 }
 
@@ -107,7 +107,7 @@ fn inherit_writer(
 }
 
 fn has_exclusive_lock(record: &RestartRecord<'_>, hold: &Hold) -> bool {
-    hold.application().is_some_and(|owner| record.locks.has_database_alone(owner))
+    hold.application().is_some_and(|owner| record.locks.holds_exclusive_lock(owner))
 }
 
 /// Rebuilds the writer's transaction from what it has written to the files.

@@ -90,7 +90,7 @@ impl RecordDelta {
     ) -> Result<RestartRecord<'static>, RestartRecordError> {
         let Self { changed, record: later } = self;
         let RestartRecord { mut locks, mut open, mut fenced, .. } = earlier;
-        let are_compatible = locks.to_mut().replace(&changed.owners, &later.locks);
+        let are_compatible = locks.to_mut().replace_locks_of(&changed.owners, &later.locks);
         if !are_compatible {
             return Err(RestartRecordError::Conflict);
         }
@@ -133,7 +133,7 @@ impl RestartRecorder {
     /// the next record is written.
     pub fn begin(&mut self, storage: &Storage) {
         self.written = LastWritten::Nothing;
-        if let Err(error) = storage.store().history().begin_use() {
+        if let Err(error) = storage.store().history().open_and_save_progress() {
             tracing::debug!(
                 database = %storage.name(), %error,
                 "cannot record the open files; they will not survive a restart"

@@ -19,13 +19,13 @@ use super::shared_batches::SharedBatches;
 use super::write_permission::LostLockCheck;
 use crate::closing::Admission;
 use crate::consensus::arbiter::Arbiter;
+use crate::consensus::caller_watch::{Caller, CallerWatcher};
 use crate::consensus::group::{Leadership, SharedGroup};
 use crate::consensus::propose::Proposer;
-use crate::consensus::caller_watch::{Caller, Callers};
 use crate::counters::Counters;
 use crate::errors::unavailable;
 use crate::long_work::LongWork;
-use crate::pending::{AllPending, NodeContext};
+use crate::pending::{NodeContext, PendingQueues};
 use crate::settings::{LiveSettings, Settings};
 use crate::stop::stop_to_recover;
 use crate::transfer::repair::CorruptPages;
@@ -48,18 +48,16 @@ pub struct Shared {
     /// Grants the cluster-wide write locks while this node leads.
     pub arbiter: RwLock<Weak<Arbiter>>,
     /// The directory for the files of transactions that are too large for a log entry.
-    // RENAME staged -> staging_directory
-    pub staged: std::path::PathBuf,
+    pub staging_directory: std::path::PathBuf,
     pub counters: Counters,
     /// The imports and large transactions that are under way, with their progress.
     pub work: LongWork,
     /// Finds out whether a process that waits for a quorum has been killed.
-    pub(crate) callers: Callers,
+    pub(crate) callers: CallerWatcher,
     names: OnceLock<NodeNames>,
     pub(super) lost_locks: OnceLock<LostLockCheck>,
     /// Pages that reads have found corrupt.
-    // RENAME corrupt -> corrupt_pages
-    pub corrupt: CorruptPages,
+    pub corrupt_pages: CorruptPages,
     /// The origin of [`Self::now`].
     pub(crate) started: Instant,
     /// The number of the next *ticket*, which identifies a request for a cluster-wide write lock. All databases share
@@ -80,11 +78,10 @@ pub struct Shared {
     /// The changes of ordinary files that the log has committed.
     pub(crate) batches: SharedBatches,
     /// The commits and file changes that were answered early, as with write-behind, and that no quorum has yet.
-    pub pending: AllPending,
+    pub pending: PendingQueues,
     /// While an application runs on this node, the kernel may cache the names in its directory. When that ends, this is
     /// the time at which those cached names have expired ([`crate::sole_writer`]).
-    // RENAME cached_until -> name_cache_expiry
-    pub(crate) cached_until: Mutex<Option<std::time::Instant>>,
+    pub(crate) name_cache_expiry: Mutex<Option<std::time::Instant>>,
 }
 
 impl Shared {
@@ -119,13 +116,13 @@ impl Shared {
             runtime,
             settings,
             arbiter: RwLock::new(Weak::new()),
-            staged,
+            staging_directory: staged,
             counters: Counters::default(),
             work: LongWork::default(),
-            callers: Callers::default(),
+            callers: CallerWatcher::default(),
             names: OnceLock::new(),
             lost_locks: OnceLock::new(),
-            corrupt: CorruptPages::default(),
+            corrupt_pages: CorruptPages::default(),
             started,
             next_ticket_number: AtomicU64::new(1),
             other_node_count: AtomicUsize::new(0),
@@ -134,8 +131,8 @@ impl Shared {
             applied,
             applications,
             batches: SharedBatches::default(),
-            pending: AllPending::new(context, socket),
-            cached_until: Mutex::default(),
+            pending: PendingQueues::new(context, socket),
+            name_cache_expiry: Mutex::default(),
         })
     }
 
@@ -185,7 +182,7 @@ impl Shared {
 
     /// The path of the large transaction's file that has this hash.
     pub fn staged_path(&self, sha256: &[u8; 32]) -> std::path::PathBuf {
-        self.staged.join(hex(sha256))
+        self.staging_directory.join(hex(sha256))
     }
 
     /// Exits the process if there is no arbiter. That cannot happen while databases are served: the arbiter is set before

@@ -92,7 +92,7 @@ impl Drop for UnfinishedFile {
 
 impl StagedWriter {
     fn new(shared: &Shared, name: &str) -> io::Result<Self> {
-        let path = shared.staged.join(name);
+        let path = shared.staging_directory.join(name);
         let file = BufWriter::with_capacity(BUFFER_SIZE, File::create(&path)?);
         let unfinished = UnfinishedFile { path, kept: false };
         Ok(Self { file, hash: Sha256::new(), len: 0, unfinished })
@@ -110,7 +110,7 @@ impl StagedWriter {
         shared.group.keep_staged(sha256, len);
         std::fs::rename(&unfinished.path, shared.staged_path(&sha256))?;
         unfinished.kept = true;
-        File::open(&shared.staged)?.sync_all()?;
+        File::open(&shared.staging_directory)?.sync_all()?;
         Ok(Payload::Staged { sha256, len })
     }
 }

@@ -135,7 +135,7 @@ impl State {
             locks: Cow::Borrowed(self.gate.locks()),
             hold: self.gate.hold,
             base: transaction.map(|transaction| transaction.base),
-            cluster: self.gate.cluster,
+            cluster: self.gate.cluster_lock,
             open: Cow::Borrowed(self.handles.all_open()),
             backing_id: self.handles.backing_id(),
             reads_without_wal: self.wal_suspension.owner(),
@@ -168,14 +168,13 @@ impl State {
     }
 
     /// Whether the files contradict the log. That ends when a snapshot replaces them, and so changes their position.
-    // RENAME is_of_other_history -> is_diverged
-    pub fn is_of_other_history(&self, storage: &Storage) -> bool {
+    pub fn is_diverged(&self, storage: &Storage) -> bool {
         self.diverged_head.is_some_and(|head| head == storage.store().head())
     }
 
     /// Fails with `EIO` if the files have diverged, so that nobody reads rows that the cluster does not have.
     pub fn refuse_if_diverged(&self, storage: &Storage) -> Result<(), Errno> {
-        if !self.is_of_other_history(storage) {
+        if !self.is_diverged(storage) {
             return Ok(());
         }
         let why = "this node has other data than its log says; litefs-py status says what to do";
@@ -185,7 +184,7 @@ impl State {
 
     /// Fails with `EIO` until the files are known to match the log, so that no damaged or outdated page is served.
     pub fn refuse_if_unavailable(&self, storage: &Storage) -> Result<(), Errno> {
-        let why = match self.gate.life {
+        let why = match self.gate.stage {
             LifeStage::Serving | LifeStage::Deleted => return self.refuse_if_diverged(storage),
             LifeStage::Lost { .. } => {
                 "its files were damaged, and are being fetched from another node; try again later"

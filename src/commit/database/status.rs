@@ -20,8 +20,7 @@ impl Database {
 
     /// For how long the oldest committed transaction that is not in the files yet has been waiting. It is zero if there
     /// is none.
-    // RENAME delay -> apply_lag
-    pub fn delay(&self) -> Duration {
+    pub fn apply_lag(&self) -> Duration {
         let since = self.monitor.lock().gate.behind_since();
         since.map_or_default(|since| self.shared.now().saturating_sub(since))
     }

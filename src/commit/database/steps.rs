@@ -107,7 +107,7 @@ impl Database {
             }
         }
         // Programs with this project's native library read the current transaction number from shared memory.
-        state.lock_caches.share_txids(&self.store, state.gate.life);
+        state.lock_caches.share_txids(&self.store, state.gate.stage);
         state.record_for_restart(&self.storage);
         // Reads of a group commit's frames wait for the log's decision, which is known once the tail is not pending.
         if !matches!(state.gate.tail, Tail::Pending { .. }) {
@@ -151,8 +151,8 @@ impl Database {
             Effect::UndoTail => deferred.task(self, Self::undo_tail),
             Effect::Apply => deferred.apply = true,
             // The gate "converts" a new database to WAL mode.
-            Effect::Convert => deferred.task(self, Self::switch_to_wal),
-            Effect::CallLeader { ticket } => {
+            Effect::SwitchToWal => deferred.task(self, Self::switch_to_wal),
+            Effect::RequestClusterLock { ticket } => {
                 // A ticket identifies one request for the cluster-wide lock. `conditions` reads both values for later
                 // steps.
                 self.shared.next_ticket_number.fetch_max(ticket.number + 1, Ordering::Relaxed);
@@ -161,13 +161,13 @@ impl Database {
                     .store(self.shared.group.others().len(), Ordering::Relaxed);
                 self.shared.runtime.spawn(Arc::clone(self).call_leader(ticket));
             }
-            Effect::Release { ticket, term } => {
+            Effect::ReleaseClusterLock { ticket, term } => {
                 send_release(&self.shared, &self.name, term, ticket);
             }
             Effect::After { time, event } => self.run_after(time, |database| database.step(event)),
             Effect::WhenApplied { index } => self.step_when_applied(index),
             // A lock has become free, or an entry has been applied. Either can make a transaction visible to readers.
-            Effect::Changed => {
+            Effect::WakeWaiters => {
                 self.note_use(state);
                 self.monitor.notify_applied();
             }
@@ -178,7 +178,7 @@ impl Database {
     /// name belongs to another database or to none.
     pub fn enqueue(self: &Arc<Self>, queued: &Queued) -> bool {
         self.with_state(|state, deferred| {
-            if state.gate.life == LifeStage::Deleted {
+            if state.gate.stage == LifeStage::Deleted {
                 return false;
             }
             self.step_gate(state, Event::Queued(queued.clone()), deferred);
@@ -215,15 +215,15 @@ fn conditions(storage: &Storage, state: &State) -> Conditions {
         now: shared.now(),
         mode: storage.gate_mode(),
         term: shared.leadership().term,
-        reaches_quorum: shared.group.in_touch(),
+        reaches_quorum: shared.group.has_quorum_contact(),
         is_closed_to_writers: state.are_writers_paused
             || shared.admission.is_closed()
             || !shared.is_granted(storage.name()),
-        applied: shared.applied.borrow().index,
+        log_applied_index: shared.applied.borrow().index,
         has_uncommitted_changes: state.has_uncommitted_journal_changes(storage),
-        ticket,
+        next_ticket: ticket,
         lock_wait: shared.settings.current().lock_wait,
         // How long this node may keep the cluster-wide lock while other nodes wait for it.
-        turn: turn(shared.other_node_count.load(Ordering::Relaxed)),
+        turn_length: turn(shared.other_node_count.load(Ordering::Relaxed)),
     }
 }

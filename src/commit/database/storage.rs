@@ -101,7 +101,7 @@ impl Storage {
     /// Makes the mount's `-wal` file appear or disappear to match the journal mode. Call it when the header or this
     /// node's choice of the mode may have changed.
     pub(super) fn refresh_journal_mode(&self) -> Result<(), store::StoreError> {
-        self.store.journal_choice().show_wal(self.store.journal_mode()? == JournalMode::Wal);
+        self.store.journal_choice().set_wal_shown(self.store.journal_mode()? == JournalMode::Wal);
         Ok(())
     }
 
@@ -279,7 +279,7 @@ impl Storage {
     /// one has failed recently.
     pub(crate) fn report_corrupt_page(&self, pgno: u32) -> bool {
         let incarnation = self.store.incarnation().unwrap_or_default();
-        let reported = self.shared.corrupt.add((self.name.clone(), incarnation, pgno));
+        let reported = self.shared.corrupt_pages.add((self.name.clone(), incarnation, pgno));
         if reported.is_new {
             count(&self.shared.counters.corrupt_pages);
             tracing::error!(

@@ -51,7 +51,7 @@ pub fn wal_sync(database: &Arc<Database>, handle: Handle, reply: Reply<()>) {
         let syncing_writer = state.gate.hold.filter(|hold| {
             hold.has_pending_commit() && state.transaction.as_ref().is_some_and(uses_this_handle)
         });
-        if syncing_writer.is_some() && !state.gate.tail.is_refused() {
+        if syncing_writer.is_some() && !state.gate.tail.needs_undo() {
             // The gate then keeps the write lock until the verdict, even if the writer dies.
             database.step_gate(state, Event::WriterSyncs, deferred);
         }
@@ -74,9 +74,9 @@ fn wait_for_tail(
     }
     let shared = &database.shared;
     // This sends the pending commits at once. If it finds none although the WAL has a tail, nothing can confirm that tail.
-    let verdict = shared.pending.flush_commits_before(database.name.as_str().as_bytes());
+    let verdict = shared.pending.flush_commits_preceding(database.name.as_str().as_bytes());
     let verdict = match verdict {
-        Some(verdict) if !state.gate.tail.is_refused() => verdict,
+        Some(verdict) if !state.gate.tail.needs_undo() => verdict,
         _ => return deferred.answer(reply, Err(Errno(libc::EIO))),
     };
     let settings = shared.settings.current();
@@ -129,7 +129,7 @@ fn check_recognised(storage: &Storage, state: &mut State, handle: Handle) -> Res
          please report this with the program's version of SQLite",
     );
     // All further writes of this transaction fail.
-    state.gate.doom_writer();
+    state.gate.doom_in_any_phase();
     Err(Errno(libc::EIO))
 }
 

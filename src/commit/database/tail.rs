@@ -88,7 +88,7 @@ impl Database {
         tip: WalTip,
         deferred: &mut Deferred,
     ) {
-        if let Err(error) = self.store.history().adopt_pending(preview, entry, tip) {
+        if let Err(error) = self.store.history().record_tail_committed(preview, entry, tip) {
             self.storage.error_log().exit_to_recover("recording pending commits", &error);
         }
         count(&self.shared.counters.committed);

@@ -79,7 +79,7 @@ impl Database {
                         database = %self.name, %id, ?verdict,
                         "indeterminate transaction settled"
                     );
-                    self.end_failed(state, gate::Event::Settled, deferred);
+                    self.end_failed(state, gate::Event::LateVerdict, deferred);
                 }
             }
         });
@@ -130,13 +130,13 @@ impl Database {
         }
         // The store advances its position and checksums to the `tip`, the transaction's last frame. Readers see
         // the transaction once the wal-index is updated.
-        let mut recorded = self.store.history().adopt(preview, entry, transaction.tip);
+        let mut recorded =
+            self.store.history().record_local_commit(preview, entry, transaction.tip);
         // SQLite normally does that update itself. Under `locking_mode=EXCLUSIVE` it may keep the wal-index in
         // its own memory, and the daemon then updates the shared one.
         if state.transaction.as_ref().is_some_and(|open| open.has_private_index) {
             let tip = Some(transaction.tip);
-            recorded =
-                recorded.and_then(|()| self.store.exclusive_use().index_for_application(tip));
+            recorded = recorded.and_then(|()| self.store.exclusive_use().on_commit(tip));
         }
         if let Err(error) = recorded {
             self.storage.error_log().exit_to_recover("recording a commit", &error);
@@ -220,6 +220,6 @@ impl Database {
             );
             deferred.fail(withheld, Errno(libc::EIO));
         }
-        self.step_gate(state, gate::Event::OutcomeOpen, deferred);
+        self.step_gate(state, gate::Event::FailedBeforeVerdict, deferred);
     }
 }

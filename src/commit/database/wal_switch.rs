@@ -27,7 +27,7 @@ impl Storage {
             JournalMode::Wal => Mode::Wal,
             JournalMode::Rollback if self.store().pages() == 0 => Mode::Empty,
             // The header says WAL, and programs on this node have chosen the rollback journal.
-            JournalMode::Rollback if self.store().journal_choice().is_wal_unused() => {
+            JournalMode::Rollback if self.store().journal_choice().overrides_to_rollback() => {
                 Mode::Rollback
             }
             // The database was copied in as a file and only read since. Reading a file must not change its bytes.
@@ -64,14 +64,14 @@ impl Database {
     /// Begins the daemon's transaction, and proposes it to the Raft log.
     pub(super) fn switch_to_wal(self: &Arc<Self>) {
         if self.storage.exempt_if_bytes_reserved() {
-            return self.step(Event::ConversionEnds);
+            return self.step(Event::WalSwitchEnds);
         }
         self.with_state(|state, deferred| {
             // Begin the transaction as an application with a rollback journal would, with the daemon as its writer.
             let pid = std::process::id();
             // The flag forbids the commit of an application that was replaced, and may be left over from such a writer.
             self.is_writer_fenced.store(false, Ordering::SeqCst);
-            self.step_gate(state, Event::ConversionBegins { pid }, deferred);
+            self.step_gate(state, Event::WalSwitchBegins { pid }, deferred);
             let tracker = WriteTracker::journal(&self.storage);
             state.transaction = Some(OpenTransaction::new(self.store.head(), tracker));
             // Write the new header into the overlay, where uncommitted pages wait, and commit it.
@@ -95,7 +95,7 @@ impl Database {
                     self.store.overlay().discard();
                     state.transaction = None;
                     self.step_gate(state, Event::ChangesRemoved, deferred);
-                    self.step_gate(state, Event::ConversionEnds, deferred);
+                    self.step_gate(state, Event::WalSwitchEnds, deferred);
                 }
             }
         });
@@ -104,7 +104,7 @@ impl Database {
     /// Finishes the switch. `is_committed` is false if the log has refused the transaction, or has not decided in time.
     fn end_wal_switch(self: &Arc<Self>, is_committed: bool) {
         self.wal_switch.end(&self.storage, is_committed);
-        self.step(Event::ConversionEnds);
+        self.step(Event::WalSwitchEnds);
         if is_committed {
             tracing::info!(database = %self.name, "the database was switched to WAL mode");
         } else {

@@ -57,7 +57,7 @@ pub fn track_wal_write(
     if writes_alone {
         capture.set_exclusive_writer();
     }
-    match capture.write(&wal, offset, data) {
+    match capture.on_write(&wal, offset, data) {
         // This write begins the next transaction under the same lock, so it is checked again with a new capture.
         Err(CaptureError::SecondTransaction { .. }) if has_committed && writes_alone => {
             exclusive_use::begin_after_commit(storage, state, JournalMode::Wal)?;
@@ -66,7 +66,7 @@ pub fn track_wal_write(
         Ok(event) if has_private_index && offset < HEADER_SIZE as u64 => {
             // A new header restarts the WAL. The program is about to overwrite frames that the shared wal-index refers
             // to, so that index is updated first.
-            let indexed = storage.store().exclusive_use().index_for_application(capture.tip());
+            let indexed = storage.store().exclusive_use().on_commit(capture.tip());
             indexed.map(|()| event).map_err(|error| storage.error_log().errno(&error))
         }
         Ok(WalEvent::CommitPoint(_)) if has_committed => {
@@ -84,7 +84,7 @@ pub fn track_wal_write(
                 database = %storage.name(), pid, %error,
                 "a write to the WAL does not follow SQLite's format; it is refused, and its transaction fails"
             );
-            state.gate.doom_writer();
+            state.gate.doom_in_any_phase();
             Err(Errno(libc::EIO))
         }
     }

@@ -49,7 +49,7 @@ impl Database {
     ) -> Option<Arc<PendingChanges>> {
         let CommitFrameWrite { transaction, offset, data } = write;
         // There is an epoch only if the database belongs to an application that runs on this node.
-        let epoch = self.shared.own_epoch(self.name.as_str().as_bytes())?;
+        let epoch = self.shared.sole_writer_epoch(self.name.as_str().as_bytes())?;
         // `latest` has one element for each changed page.
         let bytes = transaction.latest.len() as u64 * u64::from(transaction.page_size);
         let queue = self.shared.pending.write_behind_queue(epoch, &self.name, bytes)?;
@@ -123,15 +123,14 @@ impl Database {
 
     /// The write-behind commits that the previous daemon has left pending, with their epoch. Returns `None` if there
     /// are none. If the log had already refused them, this starts to undo them, and also returns `None`.
-    // RENAME inherited_tail -> take_over_tail
-    pub(crate) fn inherited_tail(
+    pub(crate) fn take_over_tail(
         self: &Arc<Self>,
     ) -> Result<Option<(u64, InheritedCommits)>, StoreError> {
         let tail = self.store.history().tail().filter(|tail| !tail.is_group());
         let Some(WalTail { epoch, base_frame, tip, stage, .. }) = tail else { return Ok(None) };
         // The previous daemon may have left the marker file.
         self.may_have_sync_marker.store(true, Ordering::SeqCst);
-        let frames_to = |tip| self.store.tail().between(base_frame, tip);
+        let frames_to = |tip| self.store.tail().latest_frames(base_frame, tip);
         let sent = match stage {
             TailStage::Unsent => None,
             TailStage::Sent { id, tip } => Some((id, frames_to(tip)?)),

@@ -55,7 +55,7 @@ impl Shared {
     /// locked.
     pub(crate) fn set_learners(&self, learners: &BTreeSet<NodeId>) {
         let read_only = learners.contains(&self.group.own_id());
-        let was_read_only = self.admission.set_read_only(read_only);
+        let was_read_only = self.admission.set_learner(read_only);
         if was_read_only != read_only {
             tracing::info!(read_only, "the mount's read-only mode has changed");
         }

@@ -100,13 +100,13 @@ pub fn end_transaction(
 ) -> bool {
     let Some(transaction) = state.transaction.take() else { return false };
     let WriteTracker::Wal(capture) = &transaction.tracker else { return false };
-    if state.gate.life == gate::LifeStage::Deleted {
+    if state.gate.stage == gate::LifeStage::Deleted {
         // Its files may be closed, and nobody reads it any more.
         return false;
     }
     // This also repairs a header of the wal-index that a dying writer left half-written.
     let published = if transaction.has_private_index {
-        storage.store().exclusive_use().index_for_application(capture.tip())
+        storage.store().exclusive_use().on_commit(capture.tip())
     } else {
         storage.store().history().publish_if_needed()
     };

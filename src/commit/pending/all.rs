@@ -27,11 +27,10 @@ use self::suspension::Suspensions;
 use super::changes::{InheritedCommits, PendingChanges};
 use super::ports::NodeContext;
 use litefs_py_base::TransactionId;
-use litefs_py_mesh::output_gate::{CountersFile, counters_path, find_counters};
+use litefs_py_mesh::output_gate::{CountersWriter, counters_path, find_counters};
 
 /// The queues of all applications on this node.
-// RENAME AllPending -> PendingQueues
-pub struct AllPending {
+pub struct PendingQueues {
     pub(crate) context: Arc<NodeContext>,
     /// The path of the API's socket, beside which the supervisors look for the files of counters.
     socket_path: PathBuf,
@@ -41,7 +40,7 @@ pub struct AllPending {
     suspensions: Suspensions,
 }
 
-impl AllPending {
+impl PendingQueues {
     /// Creates the registry, with a queue for each file of counters that the previous daemon has left.
     pub(crate) fn new(context: NodeContext, socket_path: PathBuf) -> Self {
         let context = Arc::new(context);
@@ -73,13 +72,12 @@ impl AllPending {
     ///
     /// # Errors
     /// The file of the counters cannot be made.
-    // RENAME open -> begin_counting_epoch
-    pub fn open(&self, epoch: u64) -> io::Result<Arc<PendingChanges>> {
+    pub fn begin_counting_epoch(&self, epoch: u64) -> io::Result<Arc<PendingChanges>> {
         let mut queues = self.by_epoch.lock();
         let queue =
             queues.entry(epoch).or_insert_with(|| PendingChanges::new(epoch, &self.context, None));
         if !queue.is_counted() {
-            let file = CountersFile::create(&counters_path(&self.socket_path, epoch))?;
+            let file = CountersWriter::create(&counters_path(&self.socket_path, epoch))?;
             queue.begin_counting(Some(file));
         }
         Ok(Arc::clone(queue))
@@ -87,8 +85,7 @@ impl AllPending {
 
     /// Like [`Self::begin_counting_epoch`], for a supervisor that is already running and whose file of counters is gone.
     /// The changes are then counted only in memory.
-    // RENAME ensure_counted_queue -> begin_counting_in_memory
-    pub fn ensure_counted_queue(&self, epoch: u64) -> Arc<PendingChanges> {
+    pub fn begin_counting_in_memory(&self, epoch: u64) -> Arc<PendingChanges> {
         let queue = self.queue_or_create(epoch);
         let no_counters_file = None;
         queue.begin_counting(no_counters_file);
@@ -114,7 +111,7 @@ impl AllPending {
     /// Takes over the pending commits that the previous daemon has left in the databases. It blocks the thread.
     pub(crate) fn inherit(&self, by_epoch: &BTreeMap<u64, Vec<InheritedCommits>>) {
         for (epoch, inherited) in by_epoch {
-            self.ensure_counted_queue(*epoch).inherit(inherited);
+            self.begin_counting_in_memory(*epoch).inherit(inherited);
         }
     }
 
@@ -129,8 +126,7 @@ impl AllPending {
     }
 
     /// For how long the oldest commit has been pending, or `None` if none is.
-    // RENAME age -> oldest_commit_age
-    pub fn age(&self) -> Option<Duration> {
+    pub fn oldest_commit_age(&self) -> Option<Duration> {
         self.all().iter().filter_map(|queue| queue.age()).max()
     }
 
@@ -141,8 +137,7 @@ impl AllPending {
 
     /// The databases with pending commits, in those applications whose oldest commit has been pending for at least
     /// `oldest_commit_age`.
-    // RENAME overdue -> overdue_databases
-    pub fn overdue(&self, age: Duration) -> Vec<String> {
+    pub fn overdue_databases(&self, age: Duration) -> Vec<String> {
         let is_overdue =
             |queue: &Arc<PendingChanges>| queue.age().is_some_and(|oldest| oldest >= age);
         let overdue = self.all().into_iter().filter(is_overdue);

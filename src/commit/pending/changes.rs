@@ -42,7 +42,7 @@ use super::draft_writes::DraftWrites;
 use super::ports::{NodeContext, PendingDatabase};
 use litefs_py_base::{DatabaseName, TransactionId};
 use litefs_py_logic::pending::{Frames, Pending, Progress};
-use litefs_py_mesh::output_gate::CountersFile;
+use litefs_py_mesh::output_gate::CountersWriter;
 use litefs_py_store::DiskMutex;
 
 /// Whether an output gate depends on the change numbers, and where it reads them.
@@ -50,7 +50,7 @@ enum Counting {
     /// The application runs without write-behind. It has no output gate, and the queue only sends its records.
     Off,
     /// The supervisor reads the counters from this file.
-    InFile(CountersFile),
+    InFile(CountersWriter),
     /// The changes are counted only in memory, because this daemon has found no file for a supervisor that runs already.
     InMemory,
 }
@@ -97,7 +97,7 @@ impl PendingChanges {
     pub(super) fn new(
         epoch: u64,
         context: &Arc<NodeContext>,
-        counters: Option<CountersFile>,
+        counters: Option<CountersWriter>,
     ) -> Arc<Self> {
         let (newest, settled) = counters
             .as_ref()
@@ -157,7 +157,7 @@ impl PendingChanges {
 
     /// Begins to count the changes for an output gate, unless they are counted already. The supervisor reads the
     /// counters from `file`. With `None`, they exist only in memory.
-    pub(super) fn begin_counting(&self, file: Option<CountersFile>) {
+    pub(super) fn begin_counting(&self, file: Option<CountersWriter>) {
         let counting = &mut self.state.lock().counting;
         if matches!(counting, Counting::Off) {
             *counting = file.map_or(Counting::InMemory, Counting::InFile);
@@ -259,10 +259,10 @@ impl PendingChanges {
 impl State {
     /// The change number up to which a quorum has all commits, records and writes to open files.
     fn settled(&self) -> u64 {
-        self.pending.progress().settled.min(self.draft_writes.settled())
+        self.pending.progress().changes_safe_up_to.min(self.draft_writes.settled())
     }
 
-    fn counters(&self) -> Option<&CountersFile> {
+    fn counters(&self) -> Option<&CountersWriter> {
         match &self.counting {
             Counting::InFile(file) => Some(file),
             Counting::Off | Counting::InMemory => None,

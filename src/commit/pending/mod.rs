@@ -30,7 +30,7 @@ mod changes;
 mod draft_writes;
 mod ports;
 
-pub use all::{AllPending, Suspension};
+pub use all::{PendingQueues, Suspension};
 pub use changes::{InheritedCommits, PendingChanges, Unsettled};
 pub use draft_writes::DraftSource;
 pub use ports::{AnnouncedBatch, BundlePart, NodeContext, PendingDatabase, RecordStore};

@@ -106,8 +106,7 @@ pub trait RecordStore: Send + Sync {
     /// Writes all records into the internal database of directories and files, in one transaction. The content of
     /// records whose epoch has ended goes to `lost+found` instead. The future says whether the transaction has
     /// succeeded.
-    // RENAME fold -> fold_into_tree
-    fn fold(self: Arc<Self>) -> BoxFuture<'static, bool>;
+    fn fold_into_tree(self: Arc<Self>) -> BoxFuture<'static, bool>;
 
     /// Syncs the records to this node's disk, so that they survive a power loss. It blocks the thread.
     fn sync_to_disk(&self);

@@ -35,7 +35,7 @@ pub fn export(
 ) -> Result<Export, TransferError> {
     // The tree, the internal database of directories and files, first has to take in the changes that are logged
     // separately.
-    if !Visibility::new(catalog).wait_for_fold_of(name, timeout) {
+    if !Visibility::new(catalog).block_until_folded(name, timeout) {
         let why =
             "the last changes of files are not in the tree yet, which needs a quorum; try again";
         return Err(TransferError::Unavailable(why.to_owned()));

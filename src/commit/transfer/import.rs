@@ -105,7 +105,7 @@ pub(crate) fn prepare_file(
     let job = shared.work.begin(database);
     let progress = |done, bytes| job.report(WorkStage::Packing, done, bytes);
     let encoded = file.encode(target, node, signed_unix_ms(), as_wal, &progress);
-    if shared.work.was_ended(database) {
+    if shared.work.was_cancelled(database) {
         return Err(unavailable(database, "the node is stopping"));
     }
     let (target, encoded) = encoded.map_err(invalid)?;
@@ -284,7 +284,7 @@ impl<'a> Import<'a> {
                 let database = self.catalog.find(self.name);
                 if database.is_some_and(|database| {
                     database.state().incarnation() == Some(incarnation)
-                        && database.state().shows(index)
+                        && database.state().is_visible(index)
                 }) {
                     return;
                 }

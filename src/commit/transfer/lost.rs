@@ -172,7 +172,7 @@ impl<'a> LostDatabases<'a> {
         // entry that arrives then would create a new, empty database.
         self.add_placeholder(&database.name, incarnation, bytes)?;
         // This closes the database to programs, and leaves its files.
-        database.delete();
+        database.mark_deleted();
         self.report_lost(&database.name, "its files are not what the log says");
         set_files_aside(self.catalog, database, why)
     }
@@ -288,7 +288,7 @@ impl<'a> LostDatabases<'a> {
         // reader of the row must find that file. Ordinary files are stored in the tree, an internal database. So wait
         // until the tree's readers see the same log entry.
         if let Some(tree) = self.catalog.find(&DatabaseName::tree()) {
-            tree.state().until_shown(index).await;
+            tree.state().until_visible(index).await;
         }
         let catalog = Arc::clone(self.catalog);
         let database = Arc::clone(database);

@@ -102,7 +102,7 @@ impl<'a> PageRepair<'a> {
         let Some(database) = self.catalog.find(name) else { return Ok(false) };
         // The database file cannot be changed while the WAL ends in commits that the Raft log has not accepted yet (its
         // "tail"). This waits a while for those to be decided, and allows no new ones until the guard is dropped.
-        let _no_tail = database.without_tail();
+        let _no_tail = database.try_drain_tail();
         let mended = retry_while_busy(BUSY_TIMEOUT, || {
             database.store().scrubber().repair_page(pgno, bytes)
         })?;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use crate::catalog::Catalog;
 use crate::retry::{retry_while_busy, wait_until};
 use litefs_py_base::{DatabaseName, Incarnation};
-use litefs_py_raft::{Offered, Pages};
+use litefs_py_raft::{OutgoingDatabase, PageReader};
 use litefs_py_store::{self as store, Snapshot as ReadTransaction};
 
 /// How long [`SnapshotSource::open_for_sending`] waits until the requested log entry is visible to readers on this node. It is
@@ -41,7 +41,7 @@ impl<'a> SnapshotSource<'a> {
         name: &DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> io::Result<Offered> {
+    ) -> io::Result<OutgoingDatabase> {
         let refused = |why: &str| io::Error::other(format!("{name} {why}"));
         let database =
             self.catalog.find(name).ok_or_else(|| refused("is not served by this node"))?;
@@ -49,7 +49,7 @@ impl<'a> SnapshotSource<'a> {
             return Err(refused("is damaged on this node, too"));
         }
         wait_until(&database.name, SHOW_TIMEOUT, "to show the requested entry", || {
-            database.state().shows(at_least)
+            database.state().is_visible(at_least)
         })?;
         // Begin a read transaction. `reading` keeps the mode of the attempt that succeeds.
         let store = Arc::clone(database.store());
@@ -76,14 +76,14 @@ impl<'a> SnapshotSource<'a> {
         let page_size = transaction.page_size();
 
         let pages = Box::new(LivePages::new(store, transaction, reading));
-        Ok(Offered { index, position, page_size, sums, pages })
+        Ok(OutgoingDatabase { index, position, page_size, sums, pages })
     }
 
     /// The receiver's side: opens this node's own copy, so that pages which it has already need not be sent.
     ///
     /// For a lost database, that is the copy that was set aside last, because a damaged database differs from its
     /// replacement in only a few pages. Returns `None` if this node has nothing to read.
-    pub(crate) fn open_local_copy(self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
+    pub(crate) fn open_local_copy(self, name: &DatabaseName) -> Option<Box<dyn PageReader>> {
         let served = self.catalog.find(name).filter(|database| !database.state().is_lost());
         if let Some(database) = served {
             let store = Arc::clone(database.store());
@@ -137,7 +137,7 @@ impl LivePages {
     }
 }
 
-impl Pages for LivePages {
+impl PageReader for LivePages {
     fn page_size(&self) -> u32 {
         self.page_size
     }
@@ -153,7 +153,7 @@ impl Pages for LivePages {
     }
 
     /// Begins a new read transaction, at the database's present state.
-    fn hold_position(&mut self) -> io::Result<()> {
+    fn hold_newest_position(&mut self) -> io::Result<()> {
         self.transaction = None;
         let begin = || {
             if self.reading == ReadMode::BesideWriter {
@@ -192,7 +192,7 @@ impl SetAsidePages {
     }
 }
 
-impl Pages for SetAsidePages {
+impl PageReader for SetAsidePages {
     fn page_size(&self) -> u32 {
         self.0.page_size()
     }
@@ -201,7 +201,7 @@ impl Pages for SetAsidePages {
         self.0.read(pgno, page)
     }
 
-    fn hold_position(&mut self) -> io::Result<()> {
+    fn hold_newest_position(&mut self) -> io::Result<()> {
         Ok(())
     }
 

@@ -81,7 +81,7 @@ impl<'a> SnapshotInstall<'a> {
         shared.set_applications(self.snapshot.applications());
         shared.set_learners(&self.snapshot.registry().learners());
         // The kernel may still cache file names that the snapshot changes, so wait until those have expired.
-        if let Some(left) = shared.cache_time_left() {
+        if let Some(left) = shared.sole_writer_cache_time_left() {
             std::thread::sleep(left);
         }
     }
@@ -113,7 +113,7 @@ impl<'a> SnapshotInstall<'a> {
         loop {
             self.deliver_verdicts();
             match make_durable(database, last_entry) {
-                Ok(()) if database.state().shows(last_entry.index) => return Ok(()),
+                Ok(()) if database.state().is_visible(last_entry.index) => return Ok(()),
                 Ok(()) | Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -131,7 +131,7 @@ impl<'a> SnapshotInstall<'a> {
         let shared = self.catalog.shared();
         let snapshot = self.snapshot;
         // New proposals must not reuse a transaction id that the snapshot has.
-        shared.proposer.note_state(snapshot);
+        shared.proposer.skip_used_ids(snapshot);
         for (id, name) in shared.proposer.undecided_proposals() {
             // The state machine remembers the verdict if the proposal was among the replaced entries.
             let stored_verdict = snapshot.verdict(id);
@@ -205,7 +205,7 @@ impl<'a> SnapshotInstall<'a> {
                 set_aside_for_snapshot(self.catalog, &database)?;
                 return self.catalog.find_or_create(&incoming.name);
             }
-            Some(Incarnation::UNNAMED) => self.warn_if_converted_data_differs(&database),
+            Some(Incarnation::UNASSIGNED) => self.warn_if_converted_data_differs(&database),
             _ => {}
         }
         Ok(database)

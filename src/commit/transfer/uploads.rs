@@ -156,8 +156,7 @@ impl Uploads {
     ///
     /// # Errors
     /// The piece is not the next one, it exceeds the announced size, or the disk is full. Earlier pieces are kept.
-    // RENAME piece -> write_piece
-    pub fn piece(
+    pub fn write_piece(
         &self,
         id: &UploadId,
         offset: u64,

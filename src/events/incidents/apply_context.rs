@@ -22,20 +22,18 @@ pub struct ApplyContext<'a> {
     pub index: u64,
     pub now_ms: i64,
     /// This node's name.
-    // RENAME name -> own_name
-    pub name: &'a str,
+    pub own_name: &'a str,
     /// Looks up the name of a member.
     pub name_of: &'a dyn Fn(NodeId) -> String,
     /// When this node last knew that any application was running on its own machine.
-    // RENAME active_ms -> last_local_activity_ms
-    pub active_ms: Option<i64>,
+    pub last_local_activity_ms: Option<i64>,
 }
 
 impl ApplyContext<'_> {
     /// Builds a momentary incident whose text is the application's name followed by `what`.
     pub(super) fn incident(&self, kind: IncidentKind, application: &str, what: &str) -> Incident {
         let text = format!("{application} {what}");
-        Incident::new(kind, application, &text, self.now_ms, self.name).momentary()
+        Incident::new(kind, application, &text, self.now_ms, self.own_name).momentary()
     }
 
     /// Tags an incident with the index of the log entry.
@@ -64,7 +62,7 @@ impl ApplyContext<'_> {
         let is_stopped = |node| excusing_stop(node, list, self.now_ms).is_some();
         let is_lost =
             list.find_open(IncidentKind::Problem(ProblemKind::MemberLost), node).is_some();
-        if !is_lost && (is_stopped(node) || is_stopped(self.name)) {
+        if !is_lost && (is_stopped(node) || is_stopped(self.own_name)) {
             SafetyLevel::Safe
         } else {
             SafetyLevel::AtRisk
@@ -91,7 +89,7 @@ impl ApplyContext<'_> {
                 && incident.subject == node
                 && incident.until_ms.is_none_or(|ms| ms > renewed_ms - EXPIRY_DELAY_MS)
         });
-        let own_ms = if node == self.name { self.active_ms } else { None };
+        let own_ms = if node == self.own_name { self.last_local_activity_ms } else { None };
         let earliest_ms =
             absences.map(|absence| absence.since_ms).chain(own_ms).fold(renewed_ms, i64::min);
         // But the outage cannot precede the application's previous incident, such as its start.
@@ -174,9 +172,9 @@ mod tests {
         let on = |name, active_ms| ApplyContext {
             index: 21,
             now_ms: 60_000,
-            name,
+            own_name: name,
             name_of: &name_of,
-            active_ms,
+            last_local_activity_ms: active_ms,
         };
         let mut list = IncidentList::default();
         for (node, since_ms) in [(on("n2", None), 55_000), (on("n1", Some(1000)), 1000)] {

@@ -222,7 +222,7 @@ impl InstanceTracker {
         let failure = if has_failed { after.last_failure.as_ref() } else { None };
         let (why, level, since_ms) = if let Some((_, why)) = failure {
             (why.clone(), SafetyLevel::AtRisk, context.now_ms)
-        } else if after.is_fenced(node) {
+        } else if after.has_blocked_writes(node) {
             // A node is fenced if its grant has expired, and it has not confirmed since that the instance is gone.
             let since_ms = context.last_running_ms(name, &from, after.options.lease_ms, list);
             (

@@ -55,8 +55,7 @@ impl PlannedWork<'_> {
     /// also gets a milder level and the advice to wait.
     ///
     /// The code that has found the problem may have marked it as planned already.
-    // RENAME explain -> soften_if_planned
-    pub fn explain(&self, problem: SafetyProblem) -> SafetyProblem {
+    pub fn soften_if_planned(&self, problem: SafetyProblem) -> SafetyProblem {
         let is_planned = !self.is_known_fault(&problem)
             && (problem.is_planned || self.is_caused_by_work(&problem));
         let is_starting = match problem.kind {

@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 
 use litefs_py_base::console::{Incident, IncidentKind};
-use litefs_py_base::date::{format_duration, utc_seconds};
+use litefs_py_base::date::{format_duration, format_utc_seconds};
 use litefs_py_base::engine::{SafetyLevel, Status};
 
 /// The paragraphs of a message have at most this size together. Discord takes 2,000 characters, and ntfy 4,096 bytes.
@@ -89,7 +89,7 @@ fn headline(incident: &Incident) -> String {
 /// start of a line for a command.
 fn paragraph(incident: &Incident) -> String {
     let Incident { text, since_ms, until_ms, next_step, .. } = incident;
-    let since = utc_seconds(since_ms.unsigned_abs() / 1000);
+    let since = format_utc_seconds(since_ms.unsigned_abs() / 1000);
     if let Some(until_ms) = until_ms
         && is_over(incident)
     {
@@ -97,7 +97,7 @@ fn paragraph(incident: &Incident) -> String {
         return format!("This is over: {text}. It began at {since}, and lasted {lasted}.");
     }
     let meaning = match incident.kind {
-        IncidentKind::Problem(kind) => kind.describe().meaning,
+        IncidentKind::Problem(kind) => kind.describe().consequence,
         IncidentKind::Failover => "Its clients have lost their connections.",
         // The only other kind that is reported is a failed release or restore.
         _ => "The change has not worked.",

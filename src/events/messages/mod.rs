@@ -16,5 +16,5 @@ mod topic;
 
 pub use delivery::{DeliveryError, call_heartbeat, deliver, read_url};
 pub use message::Message;
-pub use schedule::{MessageScheduler, Recipient};
+pub use schedule::{MessageReceiver, MessageScheduler};
 pub use topic::Topic;

@@ -57,8 +57,7 @@ pub struct MessageScheduler<'a> {
 }
 
 /// A receiver of messages.
-// RENAME Recipient -> MessageReceiver
-pub struct Recipient<'a> {
+pub struct MessageReceiver<'a> {
     /// The key under which the history records this receiver's messages.
     pub id: &'a str,
     /// The receiver's name, which is the subject of the problem that is raised when deliveries to it fail.
@@ -69,7 +68,7 @@ pub struct Recipient<'a> {
 
 impl MessageScheduler<'_> {
     /// Returns the topics of the next message to this receiver. If there are none, no message is due.
-    pub fn due(&self, receiver: &Recipient<'_>) -> Vec<Topic> {
+    pub fn due(&self, receiver: &MessageReceiver<'_>) -> Vec<Topic> {
         if self.is_rate_limited(receiver) {
             return Vec::new();
         }
@@ -112,7 +111,7 @@ impl MessageScheduler<'_> {
     }
 
     /// Whether the receiver has had so many messages in the last day that the next has to wait.
-    fn is_rate_limited(&self, receiver: &Recipient<'_>) -> bool {
+    fn is_rate_limited(&self, receiver: &MessageReceiver<'_>) -> bool {
         let sent_ms = sent_in_last_day(self.list.entries().iter(), receiver.id, self.now_ms);
         let is_recent = |ms: &i64| distance_ms(self.now_ms, *ms) < PACE_MS;
         sent_ms.len() >= UNPACED_MESSAGES_MAX && sent_ms.last().is_some_and(is_recent)
@@ -165,7 +164,7 @@ impl MessageScheduler<'_> {
 
     /// Groups the receiver's incidents into series. Leaves out those with a message in flight, and those that are
     /// outside of this node's scope.
-    fn series<'a>(&'a self, receiver: &Recipient<'a>) -> impl Iterator<Item = Series<'a>> {
+    fn series<'a>(&'a self, receiver: &MessageReceiver<'a>) -> impl Iterator<Item = Series<'a>> {
         let id = receiver.id;
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for entry @ IncidentEntry { incident, delivery, audience, .. } in self.list.entries() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::{MessageScheduler, Recipient};
+use super::{MessageReceiver, MessageScheduler};
 use crate::incidents::planned::PlannedWork;
 use crate::incidents::testing::status;
 use crate::incidents::{IncidentEntry, IncidentList, ProblemObserver, ReportingScope};
@@ -18,8 +18,8 @@ use litefs_py_base::engine::ProblemKind::{
 use litefs_py_base::engine::{Safety, SafetyLevel, SafetyProblem, Status};
 
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
-const PHONE: Recipient<'_> =
-    Recipient { id: "phone", name: "ntfy", after: Duration::from_secs(30) };
+const PHONE: MessageReceiver<'_> =
+    MessageReceiver { id: "phone", name: "ntfy", after: Duration::from_secs(30) };
 const HEARTBEAT_SECONDS: i64 = 30;
 const NOTHING: [&str; 0] = [];
 
@@ -142,7 +142,8 @@ impl Cluster {
         }
         let now_ms = self.second * 1000;
         let work = PlannedWork { status: &status, list: &node.list, last_change: None, now_ms };
-        status.safety = Safety::new(problems.into_iter().map(|it| work.explain(it)).collect());
+        status.safety =
+            Safety::new(problems.into_iter().map(|it| work.soften_if_planned(it)).collect());
         let leader = (0..3).map(|step| (self.leader + step) % 3).find(|node| self.is_up(*node));
         let voice = if status.quorum.ok {
             (leader == Some(at)).then_some(ReportingScope::Cluster)
@@ -180,7 +181,7 @@ impl Cluster {
             list.merge(topics.iter().flat_map(|topic| topic.delivered(PHONE.id, now_ms)));
             let mut words = Vec::new();
             for Incident { kind, subject, until_ms, .. } in
-                topics.iter().map(|it| it.summary(now_ms))
+                topics.iter().map(|it| it.combined_incident(now_ms))
             {
                 words.push(format!("{}{subject}", if until_ms.is_some() { '-' } else { '+' }));
                 if until_ms.is_some() {

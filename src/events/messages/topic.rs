@@ -47,8 +47,7 @@ impl Topic {
 
     /// Returns the one incident that stands for this topic in the message. For several, it has the start of the first,
     /// and the text of the last.
-    // RENAME summary -> combined_incident
-    pub fn summary(&self, now_ms: i64) -> Incident {
+    pub fn combined_incident(&self, now_ms: i64) -> Incident {
         let last = &self.last.incident;
         let until_ms = if self.is_over { last.until_ms } else { None };
         let Some(IncidentEntry { incident: first, .. }) = self.earlier.first() else {

@@ -126,7 +126,7 @@ impl Attributes {
         let tree = Arc::clone(&self.context.tree);
         let set = move |tables: &Tables<'_>| {
             let Some(old) = tables.entries().get(file)? else { return Ok(()) };
-            tree.check_grant_of(tables, old.id)?;
+            tree.check_grant_of_entry(tables, old.id)?;
             let mut entry = old.clone();
             if is_root_with_default_permissions(&entry) && change.sets_permissions() {
                 // The row may be written directly. Only changes in an application's directory must go through
@@ -164,6 +164,6 @@ impl Attributes {
             change.apply_to(&mut entry);
             if entry == old { Ok(()) } else { tables.entries().update(&mut entry) }
         };
-        self.context.queue.change_for_caller(ChangeKind::Small, set).await
+        self.context.queue.submit_and_await_verdict(ChangeKind::Small, set).await
     }
 }

@@ -40,7 +40,7 @@ pub struct Stat {
 /// Returns the link count of an entry that is not a directory, or that was removed. The entry counts only the names
 /// beyond its first.
 fn link_count(entry: &Entry) -> u32 {
-    if entry.is_removed() { 0 } else { 1 + entry.hard_links }
+    if entry.is_removed() { 0 } else { 1 + entry.extra_names }
 }
 
 /// Returns the size of a file without its holes. `pieces` has one id for each 64 KiB of the file.
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_removed_file_has_no_links() {
-        let links = |parent| link_count(&Entry { parent, hard_links: 2, ..Entry::default() });
+        let links = |parent| link_count(&Entry { parent, extra_names: 2, ..Entry::default() });
         assert_eq!([ROOT, 0].map(links), [3, 0]);
     }
 

@@ -89,7 +89,7 @@ fn is_being_written(open: &OpenFile) -> bool {
 }
 
 fn has_one_name(entry: &Entry) -> bool {
-    entry.hard_links == 0
+    entry.extra_names == 0
 }
 
 /// Whether the kernel may cache a name that another node could change. That node would have to wait until it expires.

@@ -29,10 +29,9 @@ impl KernelCache {
     ///
     /// Call it at a read or a release of a handle. Such a request proves that the kernel has finished the open, in
     /// which it dropped any pages that it was not allowed to keep (`fuse_open`).
-    // RENAME note_opened -> note_open_has_finished
-    pub fn note_opened(&self, instance: FileInstance) {
+    pub fn note_open_has_finished(&self, instance: FileInstance) {
         if let Ok(open) = self.context.open_files.get(instance) {
-            open.cache.lock().matches_draft = true;
+            open.cache.lock().has_no_pages_of_other_version = true;
         }
     }
 }

@@ -28,12 +28,12 @@ impl FileContent {
         let path_when_opened = || open.draft.lock().state.users.path.clone();
         self.context
             .committer
-            .commit_before(
+            .wait_before_fsync(
                 &self.context.tree.path(instance.file).unwrap_or_else(|_| path_when_opened()),
             )
             .await?;
         // The draft may have been fenced during these waits.
-        self.context.leases.usable(instance).map(drop)
+        self.context.leases.open_unless_fenced(instance).map(drop)
     }
 
     /// Handles the `close` of one descriptor, which publishes the draft if the handle can write.

@@ -86,7 +86,7 @@ impl FileContent {
         }
         // The closure loads the tree's present version of the file, and checks that it may be opened.
         self.context.open_files.open(instance, handle, writes, opener, || {
-            let Some((entry, pieces)) = self.context.tree.version(instance.file)? else {
+            let Some((entry, pieces)) = self.context.tree.entry_with_pieces(instance.file)? else {
                 return Ok(None);
             };
             let path =
@@ -99,10 +99,10 @@ impl FileContent {
                     self.context.tree.check_grant(path)?;
                 }
                 // Another name of the file may lie in an application's directory.
-                if writes && entry.hard_links > 0 {
+                if writes && entry.extra_names > 0 {
                     self.context
                         .tree
-                        .read(|tables| self.context.tree.check_grant_of(tables, entry.id))?;
+                        .read(|tables| self.context.tree.check_grant_of_entry(tables, entry.id))?;
                 }
             }
             Ok(Some(CommittedVersion { entry, pieces, path }))
@@ -118,7 +118,7 @@ impl FileContent {
     ///
     /// `may_be_sqlite` says that the file was opened with flags like SQLite's.
     pub fn may_skip_flush(&self, file: FileId, may_be_sqlite: bool) -> bool {
-        let Ok(Some((entry, _))) = self.context.tree.version(file) else { return false };
+        let Ok(Some((entry, _))) = self.context.tree.entry_with_pieces(file) else { return false };
         // If the file becomes a database, this handle stays open. SQLite relies on `close` releasing its locks at once.
         let may_be_database = may_be_sqlite && entry.size.is_multiple_of(SQLITE_PAGE_BYTES_MIN);
         !may_be_database
@@ -128,7 +128,7 @@ impl FileContent {
 
     /// Reads from the draft. It returns fewer than `len` bytes only at the end of the file.
     pub async fn read(&self, instance: FileInstance, offset: u64, len: u32) -> Result<Vec<u8>> {
-        let open = self.context.leases.usable(instance)?;
+        let open = self.context.leases.open_unless_fenced(instance)?;
         let len = u64::from(len);
         let mut fetched = Vec::new();
         // The leader moves pieces into blocks in the background ("packing"), and the old pieces then expire. If one is
@@ -167,7 +167,7 @@ impl FileContent {
 
     /// lseek(2): finds the next hole or the next data from `offset` on. The end of the file counts as a hole.
     pub async fn seek(&self, instance: FileInstance, offset: u64, wants_hole: bool) -> Result<u64> {
-        let open = self.context.leases.usable(instance)?;
+        let open = self.context.leases.open_unless_fenced(instance)?;
         let may_have_filled_holes = {
             let draft = open.draft.lock();
             draft.state.may_be_mapped() && draft.pieces.contains(&HOLE)

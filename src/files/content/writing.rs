@@ -127,7 +127,7 @@ impl FileContent {
             // The kernel sends whole pages, and only the bytes that a program has changed are written. To find
             // those, the pages are also compared with the earlier drafts from which the kernel may have read them.
             let first_changed =
-                draft.write_mapped(tree, offset, bytes, &open.cache.lock().earlier)?;
+                draft.write_mapped(tree, offset, bytes, &open.cache.lock().superseded_drafts)?;
             // A store through a mapping may show that the file is used as shared memory.
             first_changed.map_or(Ok(()), |byte| shared_memory::note_store(tree, draft, byte))
         };
@@ -144,7 +144,7 @@ impl FileContent {
 
     pub async fn truncate(&self, instance: FileInstance, size: u64, thread: u32) -> Result<()> {
         self.edit(instance, thread, |_, draft| {
-            draft.truncate(&self.context.tree, size, Change::Rewritten)
+            draft.truncate(&self.context.tree, size, Change::Other)
         })
         .await
     }
@@ -166,7 +166,7 @@ impl FileContent {
                     &self.context.tree.directory,
                     range.end - range.start.max(draft.state.entry.size),
                 )?;
-                draft.truncate(&self.context.tree, range.end, Change::Rewritten)?;
+                draft.truncate(&self.context.tree, range.end, Change::Other)?;
             }
             if zeroes { draft.punch_hole(&self.context.tree, range.clone()) } else { Ok(()) }
         };
@@ -205,7 +205,7 @@ impl FileContent {
         thread: u32,
         edit: impl FnOnce(&Arc<OpenFile>, &mut Draft) -> Result<()>,
     ) -> Result<()> {
-        self.context.leases.usable(open.instance)?;
+        self.context.leases.open_unless_fenced(open.instance)?;
         let mut draft = open.draft.lock();
         self.begin_edit(&mut draft, thread)?;
         let done = edit(open, &mut draft);
@@ -222,7 +222,7 @@ impl FileContent {
         // Only the node that runs an application has the grant to write its directory.
         self.context.tree.check_grant(&draft.state.users.path)?;
         // The draft must not be published if the thread loses one of the file locks that it holds now.
-        self.context.leases.held().note_guards(draft, thread)?;
+        self.context.leases.held().note_locks_in_force(draft, thread)?;
         // If the last append was half of a write(2), this edit ends the wait for the other half.
         draft.split_append = None;
         draft.writers.insert(thread);

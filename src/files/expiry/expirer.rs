@@ -17,7 +17,7 @@ use futures::executor::block_on;
 use crate::error::Result;
 use crate::open_files::OpenFiles;
 use crate::queue::{ChangeKind, CommitQueue};
-use crate::tables::{ExpiryTimers, PieceId, Tables, UnusedRow, in_block, row_of};
+use crate::tables::{ExpiryTimers, PieceId, Tables, UnusedRow, in_block, use_count_key};
 use crate::tree::Tree;
 use litefs_py_blocks::{BlockId, Released};
 
@@ -51,7 +51,7 @@ impl Expirer {
         }
         // `read_folded` reads the tree as it is stored, without the logged changes that are not folded into it yet. The
         // backup or an export may have the tree without those, and still need what they replace.
-        let unused = tree.read_folded(|tables| tables.unused_rows().all())?;
+        let unused = tree.read_without_overlay(|tables| tables.unused_rows().all())?;
         let now = Instant::now();
         let mut deletable = self.timers.update(&unused, now, tree.expiry);
         let released = self.release(tree, open_files, &unused, reused, now)?;
@@ -78,10 +78,11 @@ impl Expirer {
         if !released.is_empty() {
             let reused = reused.into_iter().map(|block| in_block(block, 0)).collect();
             let needed = needed_rows(unused, reused, tree, open_files)?;
-            released.retain(|row| row.content().is_some_and(|(id, _stamp)| !needed.contains(&id)));
+            released
+                .retain(|row| row.release_key().is_some_and(|(id, _stamp)| !needed.contains(&id)));
         }
         // This only stores the list, for which the leader asks.
-        tree.blocks.set_released(released.iter().filter_map(UnusedRow::content).collect());
+        tree.blocks.set_released(released.iter().filter_map(UnusedRow::release_key).collect());
         Ok(released)
     }
 }
@@ -94,7 +95,7 @@ fn delete_if_leading(tree: &Tree, queue: &CommitQueue, mut all_rows: Vec<UnusedR
     for rows in all_rows.chunks(EXPIRED_AT_ONCE).take_while(|_| tree.leads()) {
         let rows = rows.to_vec();
         let delete = move |tables: &Tables<'_>| {
-            rows.iter().try_for_each(|row| tables.unused_rows().expire(*row))
+            rows.iter().try_for_each(|row| tables.unused_rows().delete_expired(*row))
         };
         block_on(queue.submit(ChangeKind::Small, delete))?;
     }
@@ -111,14 +112,15 @@ fn needed_rows(
     open_files: &OpenFiles,
 ) -> Result<BTreeSet<PieceId>> {
     let unused: BTreeSet<_> =
-        unused.iter().filter_map(UnusedRow::content).map(|(id, _stamp)| id).collect();
+        unused.iter().filter_map(UnusedRow::release_key).map(|(id, _stamp)| id).collect();
     for open in open_files.all() {
-        open.for_each_piece(|id| needed.extend(unused.get(&row_of(id))));
+        open.for_each_piece(|id| needed.extend(unused.get(&use_count_key(id))));
     }
-    tree.read_folded(|tables| tables.pieces().with_bases(&needed))
+    tree.read_without_overlay(|tables| tables.pieces().with_bases(&needed))
 }
 
 /// Returns those of `rows` that are in `released`.
 fn released_among(rows: Vec<UnusedRow>, released: &Released) -> impl Iterator<Item = UnusedRow> {
-    rows.into_iter().filter(|row| row.content().is_some_and(|content| released.contains(&content)))
+    rows.into_iter()
+        .filter(|row| row.release_key().is_some_and(|content| released.contains(&content)))
 }

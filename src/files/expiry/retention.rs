@@ -110,8 +110,7 @@ impl Retention {
 
     /// Undoes [`Self::announce_voters`] for a change that has not happened. Call it with the present `voters` while no
     /// change is under way.
-    // RENAME settle_voters -> withdraw_announced_voters
-    pub async fn settle_voters(&self, voters: &BTreeSet<NodeId>) -> Result<()> {
+    pub async fn withdraw_announced_voters(&self, voters: &BTreeSet<NodeId>) -> Result<()> {
         if !self.context.tree.exists() {
             return Ok(());
         }
@@ -135,7 +134,10 @@ impl Retention {
             return Ok(());
         }
         // A sent block is valid only for the serial number that the set of voters had at that time.
-        self.context.queue.submit(ChangeKind::Small, |tables| tables.voters().raise_number()).await
+        self.context
+            .queue
+            .submit(ChangeKind::Small, |tables| tables.voters().start_new_voter_set())
+            .await
     }
 
     /// Rescues blocks from old data that is about to be deleted. When this node's history diverged from the cluster's,

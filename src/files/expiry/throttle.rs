@@ -107,7 +107,7 @@ impl Tree {
 
     /// Returns how many bytes expiry will free, and how many more bytes of content the fullest disk can take.
     fn waiting_and_room(&self) -> Result<(u64, u64)> {
-        let (waiting_bytes, tree_bytes) = self.read_folded(|tables| {
+        let (waiting_bytes, tree_bytes) = self.read_without_overlay(|tables| {
             let waiting = tables.unused_rows().replaced_bytes()? + tables.pages().spare_bytes()?;
             Ok((waiting, tables.pages().bytes()?))
         })?;

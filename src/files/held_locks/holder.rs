@@ -64,8 +64,7 @@ impl Holder {
     ///
     /// If the holder has ended, its parent takes its place. That is how shell scripts lock: the command `flock 9` locks
     /// a descriptor that it has inherited from the shell, and exits at once.
-    // RENAME acts_for -> covers
-    pub(crate) fn acts_for(&self, process: &Lineage) -> bool {
+    pub(crate) fn covers(&self, process: &Lineage) -> bool {
         // All processes outside the daemon's PID namespace look the same, and so count as one.
         if self.pid == 0 {
             return process.is_unknown();

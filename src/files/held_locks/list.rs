@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::holder::{Holder, Process};
-use super::{Lease, Renewal};
+use super::{LeaseTiming, Renewal};
 use crate::state::Start;
 use crate::tables::{FileId, Locker};
 
@@ -158,13 +158,13 @@ impl LockList {
 
     /// Whether the lease has run out, so that other nodes may have freed this node's locks. For locks that need no
     /// lease, the same time counts from when this node last confirmed that with a quorum.
-    pub fn is_expired(&self, lease: Lease) -> bool {
+    pub fn is_expired(&self, lease: LeaseTiming) -> bool {
         let last_valid = if self.needs_lease() { self.renewed } else { self.confirmed };
         (lease.clock)() > last_valid + lease.time
     }
 
     /// Whether a program has locked this file on the present mount, and the lease has run out.
-    pub fn has_lapsed(&self, file: FileId, lease: Lease) -> bool {
+    pub fn has_lapsed(&self, file: FileId, lease: LeaseTiming) -> bool {
         self.is_expired(lease)
             && self
                 .holders

@@ -43,15 +43,14 @@ use litefs_py_store::off_worker;
 /// A node trusts its locks for this time after it began its last successful renewal. The other nodes wait longer before
 /// they free them, so a paused node does not overwrite the work of the next holder.
 #[derive(Clone, Copy)]
-// RENAME Lease -> LeaseTiming
-pub struct Lease {
+pub struct LeaseTiming {
     /// The duration, which must be the same on all nodes.
     pub time: Duration,
     /// Returns the time since the machine was started, so that saved values stay valid across a restart of the daemon.
     pub clock: fn() -> Duration,
 }
 
-impl Default for Lease {
+impl Default for LeaseTiming {
     fn default() -> Self {
         Self { time: Duration::from_secs(15), clock: since_boot }
     }
@@ -69,12 +68,12 @@ pub struct Renewal {
 pub struct HeldLocks {
     /// Where the list is saved for the next daemon.
     directory: PathBuf,
-    lease: Lease,
+    lease: LeaseTiming,
     list: Mutex<LockList>,
 }
 
 impl HeldLocks {
-    pub fn load(directory: &Path, lease: Lease, start: Start) -> Self {
+    pub fn load(directory: &Path, lease: LeaseTiming, start: Start) -> Self {
         let mut list = LockList::load(directory, start);
         list.confirmed = (lease.clock)();
         Self { directory: directory.to_owned(), lease, list: Mutex::new(list) }
@@ -137,7 +136,7 @@ impl HeldLocks {
             // A lineage is the thread's process with its ancestors.
             let process = Lineage::for_thread(thread);
             doubtful.iter().any(|(locker, holder)| {
-                holder.acts_for(&process) || (!holder.is_alive() && self.is_heir(&process, *locker))
+                holder.covers(&process) || (!holder.is_alive() && self.is_heir(&process, *locker))
             })
         };
         // A SQLite COMMIT calls this on the Tokio runtime that Raft uses. `off_worker` keeps a slow `/proc` from
@@ -153,19 +152,17 @@ impl HeldLocks {
     fn is_heir(&self, process: &Lineage, locker: Locker) -> bool {
         let others = self.holders(|other, _| other.file == locker.file && *other != locker);
         process.has_open(inode_of(locker.file))
-            && !others.iter().any(|(_, holder)| holder.acts_for(process))
+            && !others.iter().any(|(_, holder)| holder.covers(process))
     }
 
     /// Notes in a *draft*, a file's uncommitted writes, the locks under which a thread changes it. The draft is not
     /// committed if one of them is lost. They are the locks on the file itself, and those that the thread works under.
     /// Fails if that thread may have lost a lock.
-    // RENAME note_guards -> note_locks_in_force
-    pub fn note_guards(&self, draft: &mut Draft, thread: u32) -> Result<()> {
+    pub fn note_locks_in_force(&self, draft: &mut Draft, thread: u32) -> Result<()> {
         let Some(generation) = self.generation_to_note(draft, thread) else { return Ok(()) };
         let writer = Lineage::for_thread(thread);
         let file = draft.instance().file;
-        let in_force =
-            self.holders(|locker, holder| locker.file == file || holder.acts_for(&writer));
+        let in_force = self.holders(|locker, holder| locker.file == file || holder.covers(&writer));
         // The check comes second. So a lock that is lost meanwhile is either noted in the draft, or fails the check.
         self.check(thread)?;
         draft.state.edits.lock_owners.extend(in_force.into_iter().map(|(locker, _)| locker));
@@ -227,7 +224,7 @@ mod tests {
     use crate::open::new_open_file;
 
     const NOW: Duration = Duration::from_secs(100);
-    const LEASE: Lease = Lease { time: Duration::from_secs(15), clock: || NOW };
+    const LEASE: LeaseTiming = LeaseTiming { time: Duration::from_secs(15), clock: || NOW };
     const LOCKER: Locker = Locker { file: 9, is_flock: true, owner: 1 };
 
     /// Returns the guards that a write of this process gets, or its error number.
@@ -235,7 +232,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let open = new_open_file(directory.path());
         let mut draft = open.draft.lock();
-        held.note_guards(&mut draft, std::process::id()).map_err(|error| error.errno())?;
+        held.note_locks_in_force(&mut draft, std::process::id()).map_err(|error| error.errno())?;
         Ok(draft.state.edits.lock_owners.iter().copied().collect())
     }
 

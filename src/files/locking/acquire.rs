@@ -95,7 +95,7 @@ impl FileLocks {
             self.write_back_and_publish(&[(locker, present_holder)], thread).await?;
         }
         // A locker that has a lock already does not queue, because the first waiter may be waiting for that very lock.
-        let joins_queue = request.waits && present_holder.is_none();
+        let joins_queue = request.is_blocking && present_holder.is_none();
         if let Err(error) = self.retry_until_granted(request, joins_queue, pin!(give_up)).await {
             if joins_queue && error.errno() == libc::EINTR {
                 // The result is not awaited: a place that stays in the queue is overtaken.

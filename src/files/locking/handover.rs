@@ -54,7 +54,7 @@ impl FileLocks {
         for open in self.context.open_files.all() {
             let concerns_file = |(locker, holder): &(Locker, Holder)| {
                 locker.file == open.instance.file
-                    || is_opened_for(&open, holder, |opener| opener.may_map)
+                    || is_opened_for(&open, holder, |opener| opener.is_read_write)
             };
             let may_be_mapped = open.draft.lock().state.may_be_mapped();
             if may_be_mapped && locks.iter().any(concerns_file) {
@@ -116,5 +116,5 @@ fn is_opened_for(open: &Arc<OpenFile>, holder: &Holder, filter: impl Fn(&Opener)
     pids.dedup();
     let holders_ancestors = Lineage::for_thread(holder.pid);
     pids.into_iter()
-        .any(|pid| holders_ancestors.contains(pid) || holder.acts_for(&Lineage::for_thread(pid)))
+        .any(|pid| holders_ancestors.contains(pid) || holder.covers(&Lineage::for_thread(pid)))
 }

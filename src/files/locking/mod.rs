@@ -45,8 +45,7 @@ pub struct LockRequest {
     pub range: ByteRange,
     pub kind: LockKind,
     /// Whether the program's call is a blocking one, such as `F_SETLKW`.
-    // RENAME waits -> is_blocking
-    pub waits: bool,
+    pub is_blocking: bool,
     /// A number that rises with each request of this node, and so orders its waiters.
     pub number: u64,
     /// The id of the calling thread.
@@ -114,9 +113,9 @@ impl FileLocks {
         kind: LockKind,
     ) -> Result<Option<FileLock>> {
         let is_released = |other| !self.is_holding(other);
-        self.context
-            .tree
-            .read(|tables| tables.locks().held_conflict((locker, range, kind), is_released))
+        self.context.tree.read(|tables| {
+            tables.locks().conflict_ignoring_released((locker, range, kind), is_released)
+        })
     }
 
     /// Takes or changes a lock, and then refreshes the files of its holder.
@@ -132,7 +131,7 @@ impl FileLocks {
         let is_first_lock = !self.is_holding(locker);
         // Two machines cannot share a mapped file as memory. A program such as LMDB shows that it is about to rely on
         // that by a further, non-blocking lock. `check_lock` refuses such a lock if another node shares the file.
-        if !is_first_lock && !request.waits {
+        if !is_first_lock && !request.is_blocking {
             let lock = (locker, range, kind);
             shared_memory::check_lock(
                 &self.context.open_files,
@@ -185,7 +184,7 @@ impl FileLocks {
             holder: Holder::new(held.handle.0, held.pid),
             range: held.range,
             kind: held.kind,
-            waits: false,
+            is_blocking: false,
             number: 0,
             thread: held.pid,
         };

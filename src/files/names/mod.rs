@@ -196,7 +196,7 @@ impl Names {
                 Err(Errno(libc::EIO))
             }
             // A removed directory has no path either, which is no error. The root's empty path stands in for it.
-            path => self.context.committer.commit_before(&path.unwrap_or_default()).await,
+            path => self.context.committer.wait_before_fsync(&path.unwrap_or_default()).await,
         }
     }
 
@@ -224,7 +224,7 @@ impl Names {
     /// Discards the *drafts* (the uncommitted writes) of a file whose last name a program on this node has removed.
     fn forget_drafts(&self, file: FileId) {
         for open in self.context.open_files.of_file(file) {
-            open.draft.lock().forget_changes();
+            open.draft.lock().mark_removed();
         }
     }
 }

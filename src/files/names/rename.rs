@@ -27,7 +27,7 @@ use crate::queue::ChangeKind;
 use crate::records::ChangeScope;
 use crate::tables::{Action, ExpectedKind, FileId, Name, Tables};
 use crate::tree::Tree;
-use litefs_py_commit::IgnoredUsers;
+use litefs_py_commit::IgnoredPrograms;
 
 /// What a rename does if the new name exists (the flags of renameat2(2)).
 #[derive(Clone, Copy)]
@@ -120,7 +120,7 @@ impl Names {
                 // A database's `-pos` file is virtual, and gives way to an ordinary file of that name.
                 Found::Entry(_) | Found::Nothing | Found::Companion(_, POS_SUFFIX) => {}
                 Found::Database(database) => {
-                    self.to_file.check_unused(&database, IgnoredUsers::Nobody).await?;
+                    self.to_file.check_unused(&database, IgnoredPrograms::Nobody).await?;
                     databases.push(database);
                 }
                 Found::Companion(database, suffix) => {
@@ -128,12 +128,14 @@ impl Names {
                         companions =
                             if suffix == "-journal" { &["-journal"] } else { &["-wal", "-shm"] };
                     }
-                    self.to_file.check_unused(&database, IgnoredUsers::Nobody).await?;
+                    self.to_file.check_unused(&database, IgnoredPrograms::Nobody).await?;
                     databases.push(database);
                 }
             }
         }
-        self.to_file.turn_into_files(&databases, IgnoredUsers::Process(process), companions).await
+        self.to_file
+            .turn_into_files(&databases, IgnoredPrograms::Process(process), companions)
+            .await
     }
 }
 

@@ -27,10 +27,10 @@ pub fn decode(bytes: &[u8]) -> Option<StoredDraft> {
 fn as_whole_file(mut draft: StoredDraft) -> StoredDraft {
     let StoredDraft { entry, base_size, change, handles, openers, path, edits, .. } = &mut draft;
     for (handle, writes) in handles {
-        openers.insert(*handle, Opener { may_map: *writes, ..Opener::default() });
+        openers.insert(*handle, Opener { is_read_write: *writes, ..Opener::default() });
     }
     path.clone_from(&entry.name);
-    edits.cut = matches!(change, Change::Emptied | Change::Rewritten).then_some(0);
+    edits.truncated_to = matches!(change, Change::Emptied | Change::Other).then_some(0);
     edits.last_range = *base_size..entry.size;
     (edits.first_ns, edits.last_ns) = (entry.mtime_ns, entry.mtime_ns);
     edits.seen_version = entry.version;

@@ -25,8 +25,7 @@ pub fn raise(sql: &Connection) -> Result<()> {
 
 /// Lets this connection read a tree that it cannot write as one of the newest format. Temporary tables hide those of
 /// the same name, and their indexes are temporary too (`lang_naming.html`, `sqlite3CreateIndex`).
-// RENAME show_as_raised -> view_as_current_schema
-pub fn show_as_raised(sql: &Connection) -> Result<()> {
+pub fn view_as_current_schema(sql: &Connection) -> Result<()> {
     let format = format_of(sql)?;
     if format == FORMAT {
         return Ok(());
@@ -128,6 +127,6 @@ mod tests {
         let sql = tree();
         sql.execute_batch("UPDATE totals SET format = format + 1").unwrap();
         assert_eq!(raise(&sql).unwrap_err().errno(), libc::EIO);
-        assert!(show_as_raised(&sql).is_err());
+        assert!(view_as_current_schema(&sql).is_err());
     }
 }

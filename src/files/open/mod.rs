@@ -84,17 +84,14 @@ pub(super) struct KernelView {
     /// How many of these changes the kernel's cache was invalidated for.
     pub invalidated: u64,
     /// An invalidation is scheduled, and has not begun yet.
-    // RENAME is_scheduled -> is_invalidation_scheduled
-    pub is_scheduled: bool,
+    pub is_invalidation_scheduled: bool,
     /// The drafts that the daemon has replaced since the last invalidation. A memory mapping may still have their
     /// bytes, which must not be taken for a program's changes when the kernel writes them back. It is empty unless the
     /// file may be mapped.
-    // RENAME earlier -> superseded_drafts
-    pub earlier: Vec<Draft>,
+    pub superseded_drafts: Vec<Draft>,
     /// Whether no pages of another version remain from an earlier use of the same inode. Either the kernel has dropped
     /// them while opening the file, or the inode was last used for this same version.
-    // RENAME matches_draft -> has_no_pages_of_other_version
-    pub matches_draft: bool,
+    pub has_no_pages_of_other_version: bool,
     /// A write has failed, so a mapping may have bytes that the draft lacks.
     pub has_failed_write: bool,
 }
@@ -108,7 +105,7 @@ impl KernelView {
     /// Whether a program that opens the file may use the pages that the kernel has. Those of another version would show
     /// old content forever.
     pub fn may_be_kept(&self) -> bool {
-        self.matches_draft && !self.has_failed_write && !self.is_behind()
+        self.has_no_pages_of_other_version && !self.has_failed_write && !self.is_behind()
     }
 }
 
@@ -136,7 +133,12 @@ impl OpenFile {
     pub(super) fn for_each_piece(&self, mut visit: impl FnMut(PieceId)) {
         let draft = self.draft.lock();
         draft.referenced_pieces().for_each(&mut visit);
-        self.cache.lock().earlier.iter().flat_map(Draft::referenced_pieces).for_each(visit);
+        self.cache
+            .lock()
+            .superseded_drafts
+            .iter()
+            .flat_map(Draft::referenced_pieces)
+            .for_each(visit);
     }
 }
 

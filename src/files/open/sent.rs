@@ -44,8 +44,7 @@ pub struct SentParts {
 }
 
 impl SentParts {
-    // RENAME is_empty -> has_not_begun
-    pub fn is_empty(&self) -> bool {
+    pub fn has_not_begun(&self) -> bool {
         self.pieces.is_empty() && self.sending.is_empty()
     }
 

@@ -15,16 +15,13 @@ pub enum Sharing {
     /// No local program has joined another node's lock.
     #[default]
     #[serde(rename = "Nothing")]
-    // RENAME Nothing -> NotJoined
-    Nothing,
+    NotJoined,
     /// These local lock owners can map the file, and have *joined*: they took a shared lock that another node had too.
     #[serde(rename = "Lock")]
-    // RENAME Lock -> Joined
-    Lock(BTreeSet<Locker>),
+    Joined(BTreeSet<Locker>),
     /// One of them has also changed the file through a mapping. This state is final.
     #[serde(rename = "Memory")]
-    // RENAME Memory -> StaleMemory
-    Memory,
+    StaleMemory,
 }
 
 impl Sharing {
@@ -32,12 +29,12 @@ impl Sharing {
     /// and otherwise taken off the list. Returns whether `self` has changed.
     pub fn set_joined(&mut self, locker: Locker, has_joined: bool) -> bool {
         let mut lockers = match self {
-            Self::Nothing => BTreeSet::new(),
-            Self::Lock(lockers) => std::mem::take(lockers),
-            Self::Memory => return false,
+            Self::NotJoined => BTreeSet::new(),
+            Self::Joined(lockers) => std::mem::take(lockers),
+            Self::StaleMemory => return false,
         };
         let has_changed = if has_joined { lockers.insert(locker) } else { lockers.remove(&locker) };
-        *self = if lockers.is_empty() { Self::Nothing } else { Self::Lock(lockers) };
+        *self = if lockers.is_empty() { Self::NotJoined } else { Self::Joined(lockers) };
         has_changed
     }
 }

@@ -28,8 +28,7 @@ pub enum Change {
     Appended,
     /// The file was changed in any other way.
     #[serde(rename = "Rewritten")]
-    // RENAME Rewritten -> Other
-    Rewritten,
+    Other,
 }
 
 /// The process that opened a handle.
@@ -38,8 +37,7 @@ pub struct Opener {
     pub pid: u32,
     /// The handle is open for reading and writing, as a shared, writable mapping requires.
     #[serde(rename = "may_map")]
-    // RENAME may_map -> is_read_write
-    pub may_map: bool,
+    pub is_read_write: bool,
     /// The handle was opened with `O_TRUNC`, and cannot have read any committed version since. So what it writes
     /// depends on no earlier content. This is not saved, and is false after a restart of the daemon.
     #[serde(skip)]
@@ -95,12 +93,10 @@ pub struct Users {
 pub struct Edits {
     /// The smallest size to which they have truncated the file, or `None` if they have not.
     #[serde(rename = "cut")]
-    // RENAME cut -> truncated_to
-    pub cut: Option<u64>,
+    pub truncated_to: Option<u64>,
     /// How many written ranges the draft's spool (its local file) lists.
     #[serde(rename = "ranges")]
-    // RENAME ranges -> listed_range_count
-    pub ranges: usize,
+    pub listed_range_count: usize,
     /// The most recent written range, which the spool does not list yet.
     pub last_range: Range<u64>,
     /// The times of the first and the last change.
@@ -110,8 +106,7 @@ pub struct Edits {
     pub seen_version: i64,
     /// The file locks under which the changes were made. If one of them is lost, the draft must not be published.
     #[serde(rename = "guards")]
-    // RENAME guards -> lock_owners
-    pub guards: BTreeSet<Locker>,
+    pub lock_owners: BTreeSet<Locker>,
 }
 
 impl DraftState {
@@ -144,7 +139,7 @@ impl DraftState {
 
     /// Whether a handle is open for both reading and writing.
     pub fn has_read_write_handle(&self) -> bool {
-        self.users.openers.values().any(|opener| opener.may_map)
+        self.users.openers.values().any(|opener| opener.is_read_write)
     }
 
     /// Whether a program may have a shared, writable memory mapping of the file, which needs a read-write handle.
@@ -157,7 +152,7 @@ impl DraftState {
     /// The main question is whether the new content may be computed from an old version (`InPlace`), or depends on none
     /// (`Rewritten`). Only content that depends on none may replace bytes that another node has changed meanwhile.
     pub fn write_pattern(&self) -> WritePattern {
-        if self.users.sharing == Sharing::Memory {
+        if self.users.sharing == Sharing::StaleMemory {
             return WritePattern::SharedMemory;
         }
         let rewrites =
@@ -168,10 +163,10 @@ impl DraftState {
         // writer can read, and the opened version was already outdated at the first change.
         let may_have_read_outdated =
             self.has_read_write_handle() && self.edits.seen_version > self.entry.version;
-        let was_cut_to_zero = self.edits.cut == Some(0);
+        let was_cut_to_zero = self.edits.truncated_to == Some(0);
         match self.change {
             Change::Emptied => WritePattern::Emptied,
-            Change::Appended => WritePattern::Appended,
+            Change::Appended => WritePattern::FailedAppend,
             _ if all_writers_rewrite || (was_cut_to_zero && !may_have_read_outdated) => {
                 WritePattern::Rewritten
             }
@@ -217,12 +212,14 @@ mod tests {
             (&[(false, false)], Some(1), 0, WritePattern::InPlace),
             (&[], None, 0, WritePattern::InPlace),
         ] {
-            let edits = Edits { cut, seen_version, ..Edits::default() };
-            let mut state =
-                DraftState { change: Change::Rewritten, edits, ..DraftState::default() };
+            let edits = Edits { truncated_to: cut, seen_version, ..Edits::default() };
+            let mut state = DraftState { change: Change::Other, edits, ..DraftState::default() };
             for (handle, &(may_map, rewrites)) in (0..).zip(writers) {
                 state.handles.insert(handle, true);
-                state.users.openers.insert(handle, Opener { pid: 1, may_map, rewrites });
+                state
+                    .users
+                    .openers
+                    .insert(handle, Opener { pid: 1, is_read_write: may_map, rewrites });
             }
             assert_eq!(state.write_pattern(), work, "{writers:?}, {cut:?}, {seen_version}");
         }

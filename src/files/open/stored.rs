@@ -120,9 +120,9 @@ mod tests {
     fn a_draft_of_the_first_release_is_read_as_a_whole_new_version() {
         let released = head([1, 0, 0]);
         let state = decode(&released).unwrap();
-        assert_eq!((state.entry.id, state.entry.size, state.change), (5, 3, Change::Rewritten));
+        assert_eq!((state.entry.id, state.entry.size, state.change), (5, 3, Change::Other));
         assert_eq!(
-            (state.stage, state.edits.cut, state.edits.seen_version),
+            (state.stage, state.edits.truncated_to, state.edits.seen_version),
             (Stage::Overdue(Failure::Other), Some(0), 9)
         );
         let written = encode(&state).unwrap();
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn the_next_daemon_knows_that_a_file_is_shared_memory() {
         let mut state = DraftState::default();
-        state.users.sharing = Sharing::Memory;
-        assert_eq!(decode(&encode(&state).unwrap()).unwrap().users.sharing, Sharing::Memory);
+        state.users.sharing = Sharing::StaleMemory;
+        assert_eq!(decode(&encode(&state).unwrap()).unwrap().users.sharing, Sharing::StaleMemory);
     }
 }

@@ -178,7 +178,7 @@ mod tests {
         let permissions = Permissions { mode: libc::S_IFREG | 0o644, uid: 0, gid: 0 };
         let mut file = tables.entries().insert(ROOT, b"log", permissions, b"").unwrap();
         let [a, b, c] =
-            [1, 2, 3].map(|byte| tables.pieces().store(&Piece::new(vec![byte])).unwrap());
+            [1, 2, 3].map(|byte| tables.pieces().store_uploaded(&Piece::new(vec![byte])).unwrap());
         let (block, _) = tables.blocks().register([7; 32], 2 * PIECE_BYTES).unwrap();
         let sent = SentBlock { id: block.id, voter_set_id: 0 };
         let packed = [PackedRange { range: 0, old: vec![a, b], block: sent }];
@@ -191,7 +191,7 @@ mod tests {
         }
         tables.contents().set(&mut file, &[a, b], block.bytes).unwrap();
         let patch = Patch::between(&[2], &[9]);
-        let id = patch_id(tables.next_number().unwrap(), b, patch.bytes());
+        let id = patch_id(tables.next_number().unwrap(), b, patch.changed_len());
         let content = NewContent {
             entry: Entry::clone(&file),
             previous_version: file.version,
@@ -203,7 +203,7 @@ mod tests {
         tables.perform(Action::Content(content)).unwrap();
         replace_ranges(&tables, file.id, &packed).unwrap();
         let moved = tables.entries().pieces(file.id).unwrap()[1];
-        assert_eq!(tables.pieces().unpatched(moved).unwrap(), (second, vec![patch]));
+        assert_eq!(tables.pieces().chain_of(moved).unwrap(), (second, vec![patch]));
         assert_eq!([id, b].map(|id| tables.pieces().uses(id).unwrap()), [Some(0); 2]);
     }
 }

@@ -80,12 +80,12 @@ impl Attempt {
             Newest::Own
         } else if newest_entry.version <= edits.seen_version {
             // Another writer, before the draft's first change.
-            Newest::Earlier
+            Newest::BeforeFirstWrite
         } else if newest_entry.ctime_ns <= edits.last_ns {
             // Another writer, between the draft's first and last change.
-            Newest::Meanwhile
+            Newest::DuringWrites
         } else {
-            Newest::Later
+            Newest::AfterLastWrite
         };
         PublishFacts {
             pattern: self.state.write_pattern(),
@@ -114,7 +114,7 @@ impl Attempt {
         let DraftState { entry: draft_entry, edits, .. } = &self.state;
         // A file that is written for a long time is published in several drafts, of which only the first truncates it.
         // A later one inherits the beginning of `newest`, and makes a whole file only if that was one too.
-        let inherits_nothing = edits.cut == Some(0) || newest.size == 0;
+        let inherits_nothing = edits.truncated_to == Some(0) || newest.size == 0;
         let is_whole = self.state.write_pattern().is_whole_file()
             && (inherits_nothing || newest.is_whole_file());
         if is_whole { stamp_of_whole_file(draft_entry.stamp) } else { draft_entry.stamp }

@@ -116,7 +116,7 @@ impl Publisher {
     /// published first, so the program sees them on top of that version.
     pub async fn refresh(self: &Arc<Self>, instance: FileInstance) -> Result<()> {
         // This fails with EIO if the draft must not be published, for example because its file lock may be lost.
-        let open = self.context.leases.usable(instance)?;
+        let open = self.context.leases.open_unless_fenced(instance)?;
         let read_newer_version = |draft: &Draft| {
             self.context.tree.read(|tables| {
                 let entry = tables.entries().named(instance.file)?;

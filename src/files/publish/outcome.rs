@@ -79,7 +79,7 @@ impl Publisher {
                 Ok(())
             }
             Ok(Outcome::Discarded) => {
-                draft.forget_changes();
+                draft.mark_removed();
                 Ok(())
             }
             Ok(Outcome::SetAside { path, newest }) => {

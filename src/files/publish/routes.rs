@@ -92,7 +92,7 @@ impl Publisher {
         {
             return Ok(outcome);
         }
-        if pattern == WritePattern::Appended
+        if pattern == WritePattern::FailedAppend
             && let Tried::Done(outcome) = self.send_appended(&attempt).await?
         {
             return Ok(outcome);
@@ -125,17 +125,17 @@ impl Publisher {
         }
         // With write-behind, a call other than `fsync` may return before a quorum has the record.
         let is_call = matches!(attempt.cause, Cause::Call(_));
-        let durability = if is_call { Durability::Behind } else { Durability::Awaited };
+        let durability = if is_call { Durability::WriteBehind } else { Durability::Awaited };
         let kind = attempt.change_kind(change);
         // The new version must get a number above that of the old one.
         let scope = ChangeScope {
             entries: &[draft_entry.id],
             kind,
             durability,
-            above: draft_entry.version,
+            numbers_above: draft_entry.version,
         };
         let publish = |tables: &Tables<'_>| self.apply_small(tables, attempt, change);
-        self.context.recorder.record(&sole_writer, &scope, &publish).await
+        self.context.recorder.record_or_decline(&sole_writer, &scope, &publish).await
     }
 
     /// Commits a small change as one transaction of the tree, which pays only if it has patches.
@@ -269,7 +269,7 @@ impl Publisher {
         // Only the node that runs an application has the *grant* to write its directory. That counts for each name of
         // the file.
         let paths =
-            if entry.hard_links == 0 { vec![path] } else { tables.entries().paths(&entry)? };
+            if entry.extra_names == 0 { vec![path] } else { tables.entries().paths(&entry)? };
         let is_granted = paths.iter().all(|path| self.context.tree.check_grant(path).is_ok());
         Ok((!is_hidden && is_granted).then_some(entry))
     }

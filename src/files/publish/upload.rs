@@ -86,21 +86,24 @@ impl Publisher {
     /// Makes one attempt: uploads the content, and commits [`Self::make_version`].
     async fn upload_and_commit(self: &Arc<Self>, attempt: &Arc<Attempt>) -> Result<Outcome> {
         let state = &attempt.state;
-        let upload = self.context.sender.send_ahead(&attempt.open).await?;
+        let upload = self.context.sender.upload_rest(&attempt.open).await?;
         let difference = {
             let mut draft = attempt.open.draft.lock();
             Difference {
                 base: draft.base.clone(),
                 base_copies: draft.base_copies.clone(),
                 written: draft.written()?,
-                truncated_to: state.edits.cut,
+                truncated_to: state.edits.truncated_to,
                 base_size: state.base_size,
                 size: state.entry.size,
             }
         };
         let is_only_a_name = state.origin == Origin::NewName && state.entry.size == 0;
-        let kind =
-            if is_only_a_name { ChangeKind::NewName } else { ChangeKind::Content(upload.bytes()) };
+        let kind = if is_only_a_name {
+            ChangeKind::NewName
+        } else {
+            ChangeKind::Content(upload.unstored_bytes())
+        };
         let attempt = Arc::clone(attempt);
         let this = Arc::clone(self);
         self.context
@@ -147,11 +150,11 @@ impl Publisher {
                 }
             }
             // The draft has only emptied the file, which another writer has filled since. That version stays as it is.
-            Choice::Yield => {
+            Choice::Discard => {
                 Ok(Outcome::Merged { version: newest, their_pieces: None, their_path: None })
             }
             Choice::SetAsideAndGoOn => set_draft_aside(Afterwards::ContinueWith(newest)),
-            Choice::SetAside => set_draft_aside(Afterwards::FailWithEio),
+            Choice::SetAsideAndFailHandles => set_draft_aside(Afterwards::FailWithEio),
         }
     }
 

@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::record::SoleWriter;
-use super::run::Uncommitted;
+use super::run::RecordRun;
 use crate::error::{FileError, Result};
 use crate::queue::CommitQueue;
 use crate::tree::{Tree, VERDICT_TIMEOUT};
@@ -54,19 +54,20 @@ impl Committer {
     }
 
     /// Returns this node's records that the Raft log does not have, as one run for each directory and epoch.
-    // RENAME uncommitted -> uncommitted_runs
-    pub fn uncommitted(&self) -> Vec<Uncommitted> {
+    pub fn uncommitted_runs(&self) -> Vec<RecordRun> {
         let cluster = self.tree.databases.cluster();
-        self.tree.own_records.records_after(|directory| cluster.logged_number(directory))
+        self.tree
+            .own_records
+            .records_after(|directory| cluster.last_logged_record_number(directory))
     }
 
-    pub fn uncommitted_run_of(&self, writer: &SoleWriter) -> Option<Uncommitted> {
-        self.uncommitted().into_iter().find(|run| run.writer == *writer)
+    pub fn uncommitted_run_of(&self, writer: &SoleWriter) -> Option<RecordRun> {
+        self.uncommitted_runs().into_iter().find(|run| run.writer == *writer)
     }
 
     /// Returns the age of the oldest uncommitted record whose call may have returned, or `None` if there is none.
     pub fn age(&self) -> Option<Duration> {
-        self.uncommitted().iter().filter_map(Uncommitted::age).max()
+        self.uncommitted_runs().iter().filter_map(RecordRun::age).max()
     }
 
     /// Asks the send queue to send the records of this writer (a directory in one epoch) in time.
@@ -77,7 +78,7 @@ impl Committer {
 
     /// Asks the send queues to send all uncommitted records. At the start, those are the ones of the previous daemon.
     pub fn send_all_soon(&self) {
-        for run in self.uncommitted() {
+        for run in self.uncommitted_runs() {
             self.send_soon(&run.writer);
         }
     }
@@ -86,8 +87,7 @@ impl Committer {
     ///
     /// A record is stranded if a reboot has destroyed a database transaction that came before it. It must not take effect
     /// without that transaction, so it is held back for as long as the log would accept it.
-    // RENAME send_stranded -> release_stranded
-    pub fn send_stranded(&self) {
+    pub fn release_stranded(&self) {
         let send_queues = self.tree.databases.cluster().pending();
         let has_released_any =
             self.tree.own_records.release_stranded(|epoch| send_queues.has_ended(epoch));
@@ -108,9 +108,8 @@ impl Committer {
     }
 
     /// Waits until all records so far are committed or lost.
-    // RENAME commit_all -> wait_for_all
-    pub async fn commit_all(&self) -> Result<()> {
-        let all: Vec<_> = self.uncommitted().iter().map(Uncommitted::summary).collect();
+    pub async fn wait_for_all(&self) -> Result<()> {
+        let all: Vec<_> = self.uncommitted_runs().iter().map(RecordRun::summary).collect();
         self.wait_for(&all).await
     }
 
@@ -118,11 +117,10 @@ impl Committer {
     /// transactions of its databases. Otherwise synced data could survive a crash that an earlier change does not.
     ///
     /// It fails if some of those were lost, and the application does not run on this node.
-    // RENAME commit_before -> wait_before_fsync
-    pub async fn commit_before(&self, path: &[u8]) -> Result<()> {
+    pub async fn wait_before_fsync(&self, path: &[u8]) -> Result<()> {
         let cluster = self.tree.databases.cluster();
         let send_queues = cluster.pending();
-        self.wait_for(&send_queues.records_before(path)).await?;
+        self.wait_for(&send_queues.records_preceding(path)).await?;
         let are_commits_accepted = cluster.commit_pending(path, VERDICT_TIMEOUT).await?;
         let has_loss = !are_commits_accepted || self.tree.own_records.has_loss_at(path);
         // A loss is remembered for the life of the daemon. But if this node has the right to run the application again
@@ -145,8 +143,7 @@ impl Committer {
     }
 
     /// Syncs the records to this node's disk, so that they survive a power loss while they cannot be committed.
-    // RENAME sync_journal -> sync_records
-    pub fn sync_journal(&self) -> io::Result<()> {
+    pub fn sync_records(&self) -> io::Result<()> {
         self.tree.own_records.sync().inspect_err(|error| {
             tracing::warn!(%error, "changes of files that only this node has cannot be synced to its disk");
         })
@@ -155,20 +152,21 @@ impl Committer {
 
 impl RecordStore for Committer {
     fn uncommitted(&self) -> Vec<(String, UncommittedRecords)> {
-        let runs = Committer::uncommitted(self);
+        let runs = Committer::uncommitted_runs(self);
         runs.iter().map(|run| (run.writer.directory.clone(), run.summary())).collect()
     }
 
     /// Makes a batch of the epoch's uncommitted records. It also begins to *announce* the batch: it tells the other
     /// nodes which files will change, so that their readers wait for the batch.
     fn announce_batch(&self, epoch: u64) -> Option<AnnouncedBatch> {
-        let run = Committer::uncommitted(self).into_iter().find(|run| run.writer.epoch == epoch)?;
+        let run =
+            Committer::uncommitted_runs(self).into_iter().find(|run| run.writer.epoch == epoch)?;
         let batch = run.batch();
         let announced = self.tree.databases.announced_changes().announce_batch(&batch, run.keys());
         Some(AnnouncedBatch { batch, announced: Box::pin(announced) })
     }
 
-    fn fold(self: Arc<Self>) -> BoxFuture<'static, bool> {
+    fn fold_into_tree(self: Arc<Self>) -> BoxFuture<'static, bool> {
         Box::pin(async move { self.tree_queue.fold().await.is_ok() })
     }
 
@@ -179,7 +177,7 @@ impl RecordStore for Committer {
         let generation = Some(self.tree.own_records.generation());
         // A failure is logged, and the next call tries again.
         if *synced != generation {
-            let has_synced = Committer::sync_journal(self).is_ok();
+            let has_synced = Committer::sync_records(self).is_ok();
             if has_synced {
                 *synced = generation;
             }

@@ -49,7 +49,7 @@ impl FoldTimer {
     /// Runs one round. Call it every [`FOLD_PERIOD`]. Blocks the calling thread.
     pub fn fold_if_due(&mut self, tree: &Tree, queue: &CommitQueue) -> Result<()> {
         let cluster = tree.databases.cluster();
-        let batches = cluster.unfolded_batches(tree.position().txid);
+        let batches = cluster.prune_and_list_batches(tree.position().txid);
         let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(()) };
         // The timer starts again whenever another batch becomes the oldest.
         let since = match self.0 {

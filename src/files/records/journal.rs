@@ -44,7 +44,7 @@ fn decode_frame(bytes: &[u8], previous_crc: u32) -> Option<(OwnRecord, usize, u3
         return None;
     }
     let (record, extra_byte) = postcard::take_from_bytes(body).ok()?;
-    let record = OwnRecord { follows_commit: !extra_byte.is_empty(), ..record };
+    let record = OwnRecord { follows_pending_commit: !extra_byte.is_empty(), ..record };
     Some((record, HEADER_BYTES + body.len(), crc))
 }
 
@@ -76,7 +76,7 @@ impl Journal {
         // The record is encoded behind room for the header, which is filled in below.
         let mut frame = postcard::serialize_with_flavor(record, vec![0; HEADER_BYTES])
             .map_err(io::Error::other)?;
-        if record.follows_commit {
+        if record.follows_pending_commit {
             frame.push(1);
         }
         let (header, body) = frame.split_at_mut(HEADER_BYTES);

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::own::OwnRecords;
 use super::record::{Durability, Record, SoleWriter};
-use super::run::Uncommitted;
+use super::run::RecordRun;
 use crate::error::Result;
 use crate::tables::{Action, FileId, NewContent, Permissions, PieceId, Tables};
 use litefs_py_base::applications::is_within;
@@ -25,7 +25,7 @@ use litefs_py_base::applications::is_within;
 /// quorum. For any other record, the open file still has the content, and saves it by itself.
 pub fn set_aside_lost(
     tables: &Tables<'_>,
-    lost: &Uncommitted,
+    lost: &RecordRun,
     owner: Permissions,
 ) -> Result<BTreeSet<FileId>> {
     let mut created_ids = BTreeSet::new();
@@ -44,7 +44,7 @@ pub fn set_aside_lost(
                     versions.remove(&id);
                 }
                 // A record has only the changed pieces, so each is applied on top of the file's previous version.
-                Action::Content(content) if record.durability == Durability::Behind => {
+                Action::Content(content) if record.durability == Durability::WriteBehind => {
                     let id = content.entry.id;
                     let previous = match versions.remove(&id) {
                         Some((_, pieces)) => pieces,
@@ -92,7 +92,7 @@ pub(super) struct Loss {
 
 impl OwnRecords {
     /// Remembers that these records are lost, so that later syncs can fail. `files` are those that they created.
-    pub fn note_loss(&self, lost: &Uncommitted, files: BTreeSet<FileId>) {
+    pub fn note_loss(&self, lost: &RecordRun, files: BTreeSet<FileId>) {
         let first_number = lost.records.first().map_or(0, |first| first.number);
         let SoleWriter { directory, epoch } = lost.writer.clone();
         let mut loss = Loss { epoch, first_number, files };

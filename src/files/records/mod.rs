@@ -37,4 +37,4 @@ pub use overlay::{FoldInput, Overlay};
 pub use own::OwnRecords;
 pub use record::{Durability, OwnRecord, Record, SoleWriter};
 pub use recorder::{ChangeScope, Recorder};
-pub use run::Uncommitted;
+pub use run::RecordRun;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 use super::own::OwnRecords;
 use super::record::Record;
-use super::run::Uncommitted;
+use super::run::RecordRun;
 use crate::error::Result;
 use crate::tables::Tables;
 use litefs_py_base::{NodeId, Position};
@@ -60,9 +60,9 @@ pub struct FoldInput {
     pub applications: Arc<Applications>,
     pub marks: Marks,
     /// This node's records that the overlay has, and the log may lack.
-    pub uncommitted: Vec<Uncommitted>,
+    pub uncommitted: Vec<RecordRun>,
     /// This node's records whose grant has ended before the log got them. They never take effect.
-    pub lost: Vec<Uncommitted>,
+    pub lost: Vec<RecordRun>,
 }
 
 impl Overlay {
@@ -86,7 +86,8 @@ impl Overlay {
     ) -> Result<bool> {
         let tree_position = connection.position();
         let was_reset = self.reset_if_outdated(tree_position, applications);
-        let Some(new_batches) = cluster.batches_on(tree_position.txid, self.last_batch_index)
+        let Some(new_batches) =
+            cluster.batches_on_top_of(tree_position.txid, self.last_batch_index)
         else {
             return Ok(false);
         };
@@ -165,7 +166,7 @@ impl Overlay {
             // An epoch is the number of a grant.
             let is_granted = applications.has_grant(own_id, directory, run.writer.epoch);
             // A batch may have been logged since the new batches were fetched.
-            let last_logged = cluster.logged_number(directory);
+            let last_logged = cluster.last_logged_record_number(directory);
             for record in &run.records {
                 if is_granted || record.number <= last_logged {
                     self.replay(tables, own_id, directory, &record.bytes)?;
@@ -233,7 +234,8 @@ impl Overlay {
         own_records: &OwnRecords,
     ) -> FoldInput {
         let own_id = cluster.own_id();
-        let unlogged = own_records.records_after(|directory| cluster.logged_number(directory));
+        let unlogged =
+            own_records.records_after(|directory| cluster.last_logged_record_number(directory));
         let (uncommitted, lost) = unlogged.into_iter().partition(|records| {
             applications.has_grant(own_id, &records.writer.directory, records.writer.epoch)
         });

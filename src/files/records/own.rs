@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use super::journal::Journal;
 use super::lost::Loss;
 use super::record::{OwnRecord, SoleWriter};
-use super::run::Uncommitted;
+use super::run::RecordRun;
 use litefs_py_base::NodeId;
 use litefs_py_logic::cluster::Marks;
 
@@ -73,7 +73,7 @@ impl OwnRecords {
             by_writer.iter().filter(|(writer, _)| has_destroyed_commits(writer.epoch))
         {
             cov_mark::hit!(records_follow_a_lost_commit);
-            if let Some(first) = records.iter().find(|record| record.follows_commit) {
+            if let Some(first) = records.iter().find(|record| record.follows_pending_commit) {
                 stranded.insert(writer.clone(), first.number);
             }
         }
@@ -108,7 +108,7 @@ impl OwnRecords {
 
     /// Returns the records after the number that `last_number` gives for their directory, without stranded ones.
     /// Earlier epochs of a directory come first.
-    pub fn records_after(&self, last_number: impl Fn(&str) -> i64) -> Vec<Uncommitted> {
+    pub fn records_after(&self, last_number: impl Fn(&str) -> i64) -> Vec<RecordRun> {
         let state = self.state.lock();
         let of_writer = |(writer, records): (&SoleWriter, &VecDeque<Arc<OwnRecord>>)| {
             let last = last_number(&writer.directory);
@@ -119,7 +119,7 @@ impl OwnRecords {
                 .take_while(|record| record.number < first_stranded)
                 .cloned()
                 .collect();
-            (!records.is_empty()).then(|| Uncommitted { writer: writer.clone(), records })
+            (!records.is_empty()).then(|| RecordRun { writer: writer.clone(), records })
         };
         state.by_writer.iter().filter_map(of_writer).collect()
     }

@@ -53,7 +53,7 @@ impl Record {
     /// here. If they are refused all the same, that happens on all nodes alike. The record is then skipped, so that it
     /// does not keep them from reading the tree. A local failure, such as one of the disk, is returned.
     pub fn replay(&self, tables: &Tables<'_>, author: i64) -> Result<()> {
-        let tables = tables.as_of(author, self.time_ns);
+        let tables = tables.acting_as(author, self.time_ns);
         let mut applied = Ok(());
         tables.transaction().under_savepoint(|| {
             applied = self.actions.iter().try_for_each(|action| tables.actions().apply(action));
@@ -86,13 +86,11 @@ pub enum Durability {
     /// Within 100 ms, while its call returns at once (write-behind). The record is then the only copy of what was
     /// written, so its content goes to `lost+found` if it is lost.
     #[serde(rename = "Behind")]
-    // RENAME Behind -> WriteBehind
-    Behind,
+    WriteBehind,
     /// Together with the next record. This is for the name of a new file, whose content follows soon in any case. An
     /// `fsync` commits the record at once, so a synced name is never lost.
     #[serde(rename = "Later")]
-    // RENAME Later -> WithNextRecord
-    Later,
+    WithNextRecord,
 }
 
 /// A record that this node has made, as it keeps it in memory and in a local file, the *journal*.
@@ -113,8 +111,7 @@ pub struct OwnRecord {
     /// reached a quorum. If a reboot destroys that transaction, the record must not take effect either. The journal
     /// stores this flag in a byte of its own.
     #[serde(skip)]
-    // RENAME follows_commit -> follows_pending_commit
-    pub follows_commit: bool,
+    pub follows_pending_commit: bool,
     #[serde(skip, default = "Instant::now")]
     pub made_at: Instant,
 }
@@ -133,7 +130,7 @@ impl OwnRecord {
             durability,
             bytes,
             keys,
-            follows_commit: false,
+            follows_pending_commit: false,
             made_at: Instant::now(),
         })
     }

@@ -51,14 +51,13 @@ pub struct ChangeScope<'a> {
     /// whenever the next record is sent (`WithNextRecord`). `WriteBehind` becomes `Awaited` where it is not allowed.
     pub durability: Durability,
     /// The numbers that the change allocates must be higher than this, such as the version that it replaces.
-    // RENAME above -> numbers_above
-    pub above: i64,
+    pub numbers_above: i64,
 }
 
 impl<'a> ChangeScope<'a> {
     /// Returns the scope of an ordinary call, which may use write-behind.
     pub fn new(entries: &'a [FileId], kind: ChangeKind) -> Self {
-        Self { entries, kind, durability: Durability::Behind, above: 0 }
+        Self { entries, kind, durability: Durability::WriteBehind, numbers_above: 0 }
     }
 }
 
@@ -111,7 +110,7 @@ impl Recorder {
             return None;
         }
         let path = self.tree.path(entry).ok()?;
-        let epoch = cluster.own_epoch(&path)?;
+        let epoch = cluster.sole_writer_epoch(&path)?;
         let applications = cluster.applications();
         let (_name, application) = applications.owner_of(&path)?;
         Some(SoleWriter { directory: application.options.directory.clone(), epoch })
@@ -150,13 +149,12 @@ impl Recorder {
                 return Ok(value);
             }
         }
-        self.queue.change_for_caller(scope.kind, work).await
+        self.queue.submit_and_await_verdict(scope.kind, work).await
     }
 
     /// Like [`Self::change`], but returns `None` without any effect if the change needs a transaction. It also does not
     /// wait through an outage. After an error, the record may still be committed.
-    // RENAME record -> record_or_decline
-    pub async fn record<T>(
+    pub async fn record_or_decline<T>(
         &self,
         writer: &SoleWriter,
         scope: &ChangeScope<'_>,
@@ -185,18 +183,18 @@ impl Recorder {
             return Ok(None);
         }
         self.tree.check_writable()?;
-        self.reserve(writer, scope.above).await?;
+        self.reserve(writer, scope.numbers_above).await?;
         // This fails if the calling program has lost a file lock that it works under.
         LockCheck::check_current_call()?;
         let durability = match scope.durability {
-            Durability::Behind if !self.may_write_behind(writer) => Durability::Awaited,
+            Durability::WriteBehind if !self.may_write_behind(writer) => Durability::Awaited,
             durability => durability,
         };
         let Some((value, number)) = self.record_with_numbers(writer, scope, durability, work)?
         else {
             return Ok(None);
         };
-        if durability == Durability::Behind {
+        if durability == Durability::WriteBehind {
             self.committer.send_soon(writer);
         }
         let awaited_number = (durability == Durability::Awaited).then_some(number);
@@ -223,7 +221,8 @@ impl Recorder {
         work: &dyn Fn(&Tables<'_>) -> Result<T>,
     ) -> Result<Option<(T, i64)>> {
         let mut reservations = self.reservations.lock();
-        let Some(numbers) = reservations.numbers(self.numbers_needed(writer, scope.above)) else {
+        let Some(numbers) = reservations.numbers(self.numbers_needed(writer, scope.numbers_above))
+        else {
             return Ok(None);
         };
         // A rename may have moved an entry out of the directory since `writer_of` was asked.
@@ -243,7 +242,7 @@ impl Recorder {
         NumbersNeeded {
             writer,
             numbers_above: above,
-            timed_out_commits: self.tree.failed_commits(),
+            timed_out_commits: self.tree.timed_out_commits(),
         }
     }
 

@@ -15,13 +15,12 @@ use litefs_py_logic::cluster::Batch;
 use litefs_py_logic::pending::UncommittedRecords;
 
 /// Consecutive records of one [`SoleWriter`], in their order.
-// RENAME Uncommitted -> RecordRun
-pub struct Uncommitted {
+pub struct RecordRun {
     pub writer: SoleWriter,
     pub records: Vec<Arc<OwnRecord>>,
 }
 
-impl Uncommitted {
+impl RecordRun {
     pub fn last_number(&self) -> i64 {
         self.records.last().map_or(0, |last| last.number)
     }
@@ -33,7 +32,8 @@ impl Uncommitted {
     /// Returns the age of the oldest record that has to be sent by itself, or `None` if there is none. A record with
     /// [`Durability::WithNextRecord`] does not count, because it can wait for the next one.
     pub fn age(&self) -> Option<Duration> {
-        let oldest = self.records.iter().find(|record| record.durability != Durability::Later);
+        let oldest =
+            self.records.iter().find(|record| record.durability != Durability::WithNextRecord);
         oldest.map(|record| record.made_at.elapsed())
     }
 
@@ -48,9 +48,8 @@ impl Uncommitted {
     }
 
     /// Whether the call of one of the records has returned success without waiting for it (write-behind).
-    // RENAME is_behind -> has_write_behind
-    pub fn is_behind(&self) -> bool {
-        self.records.iter().any(|record| record.durability == Durability::Behind)
+    pub fn has_write_behind(&self) -> bool {
+        self.records.iter().any(|record| record.durability == Durability::WriteBehind)
     }
 
     /// Returns the keys that stand for the changed names and entries. The other nodes are told these ahead of the

@@ -50,7 +50,7 @@ fn record(number: i64, action: Action) -> Record {
 }
 
 fn own(number: i64, action: Action) -> OwnRecord {
-    OwnRecord::new(writer(), &record(number, action), Durability::Behind, Vec::new()).unwrap()
+    OwnRecord::new(writer(), &record(number, action), Durability::WriteBehind, Vec::new()).unwrap()
 }
 
 fn tables(sql: &Connection) -> Tables<'_> {
@@ -94,7 +94,12 @@ fn no_record_outlives_a_commit_before_it_that_a_reboot_has_taken() {
     let directory = tempfile::tempdir().unwrap();
     let records = load(&directory);
     for (number, follows_commit) in [(1, false), (2, true), (3, false)] {
-        records.add(OwnRecord { follows_commit, ..own(number, make(number, "f")) }).unwrap();
+        records
+            .add(OwnRecord {
+                follows_pending_commit: follows_commit,
+                ..own(number, make(number, "f"))
+            })
+            .unwrap();
     }
     let after_crash = load(&directory);
     after_crash.strand(|_| false);
@@ -132,7 +137,7 @@ fn a_record_keeps_its_ids_on_a_tree_that_has_changed_meanwhile() {
     let tables = Tables::from_transaction(
         Transaction::new(&sql, 1, 0).with_block_reader(&|_, _| Ok(b"old".to_vec())),
     );
-    let equal = tables.pieces().store(&Piece::new(b"old".to_vec())).unwrap();
+    let equal = tables.pieces().store_uploaded(&Piece::new(b"old".to_vec())).unwrap();
     for action in [make(ID, "f"), content(ID, (ID, 102), 3, whole(101, b"old"))] {
         record(0, action).replay(&tables, 2).unwrap();
     }
@@ -170,7 +175,7 @@ fn the_last_version_of_each_lost_file_is_set_aside() {
         removal,
     ];
     let records = (1..).zip(actions).map(|(number, action)| own(number, action).into()).collect();
-    let made = set_aside_lost(&tables, &Uncommitted { writer: writer(), records }, FILE).unwrap();
+    let made = set_aside_lost(&tables, &RecordRun { writer: writer(), records }, FILE).unwrap();
     assert_eq!((made, tables.marks().all().unwrap().get(NODE, "web")), ([ID].into(), 5));
     assert_eq!(tables.entries().get(ID).unwrap(), None);
     let kept = tables

@@ -60,8 +60,7 @@ impl Sender {
 
     /// Sends what the cluster lacks of a draft, except for the last few pieces, which the result has. It runs before
     /// the commit, and when a writer has to wait for the upload. The caller holds `open.writer`.
-    // RENAME send_ahead -> upload_rest
-    pub async fn send_ahead(self: &Arc<Self>, open: &Arc<OpenFile>) -> Result<Upload> {
+    pub async fn upload_rest(self: &Arc<Self>, open: &Arc<OpenFile>) -> Result<Upload> {
         self.copy_overwritten(open).await?;
         let ranges_sent = self.send_remaining_ranges(open).await;
         // After a failure, drop the ranges that are still on their way, so that a later attempt does not get their

@@ -150,12 +150,12 @@ impl Sender {
             }
             // The pieces collect in `upload.unstored`. Each time they fill a transaction and another one follows, they
             // are stored.
-            if upload.bytes() >= BATCH_BYTES {
+            if upload.unstored_bytes() >= BATCH_BYTES {
                 let batch = std::mem::take(&mut upload.unstored);
                 let store = move |tables: &Tables<'_>| -> Result<Vec<_>> {
                     batch
                         .iter()
-                        .map(|(index, piece)| Ok((*index, tables.pieces().store(piece)?)))
+                        .map(|(index, piece)| Ok((*index, tables.pieces().store_uploaded(piece)?)))
                         .collect()
                 };
                 for (index, id) in

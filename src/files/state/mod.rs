@@ -28,7 +28,7 @@ use super::database_entries::DatabaseEntries;
 use super::epochs::Epochs;
 use super::expiry::Retention;
 use super::fetching::Fetcher;
-use super::held_locks::Lease;
+use super::held_locks::LeaseTiming;
 use super::kernel::Notifier;
 use super::links::Links;
 use super::locking::FileLocks;
@@ -54,14 +54,14 @@ use litefs_py_commit::AllDatabases;
 #[derive(Clone, Copy)]
 pub struct Timing {
     /// How long a node keeps its file locks without renewing them, and the clock that measures that.
-    pub lease: Lease,
+    pub lease: LeaseTiming,
     /// How long content may stay after its last use. It must be the same on all nodes.
     pub expiry: Duration,
 }
 
 impl Default for Timing {
     fn default() -> Self {
-        Self { lease: Lease::default(), expiry: EXPIRY }
+        Self { lease: LeaseTiming::default(), expiry: EXPIRY }
     }
 }
 

@@ -28,8 +28,7 @@ impl Files {
 
     /// Like [`Self::fold`], in one attempt that does not wait for other changes. If another transaction comes first, it
     /// returns without having folded.
-    // RENAME fold_now -> try_fold
-    pub fn fold_now(&self) -> Result<()> {
+    pub fn try_fold(&self) -> Result<()> {
         self.context.tree.try_fold()
     }
 
@@ -87,8 +86,7 @@ impl Files {
     }
 
     /// Whether `lost+found` has a file.
-    // RENAME has_set_aside -> has_lost_and_found_files
-    pub fn has_set_aside(&self) -> Result<bool> {
+    pub fn has_lost_and_found_files(&self) -> Result<bool> {
         Ok(self.context.tree.exists()
             && self.context.tree.read(|tables| tables.contents().has_set_aside())?)
     }

@@ -140,7 +140,7 @@ impl<'a> Actions<'a> {
                 self.entries.link(&file, *row, name.parent, &name.name).map(drop)
             }
             Action::Remove { name, expected, .. } => {
-                let entry = self.entries.existing(name)?;
+                let entry = self.entries.existing_by_name(name)?;
                 // A deleted database can leave its entry behind, marked as a tombstone. No program sees such entries.
                 // So if `entry` is a directory, its tombstones are removed first, and do not make it count as not
                 // empty.
@@ -152,12 +152,12 @@ impl<'a> Actions<'a> {
                 self.entries.remove(&entry, *expected)
             }
             Action::Rename { from, to } => {
-                self.entries.rename(&self.entries.existing(from)?, to.parent, &to.name)
+                self.entries.rename(&self.entries.existing_by_name(from)?, to.parent, &to.name)
             }
             Action::Exchange { one, other, stamp } => {
-                let one = self.entries.existing(one)?;
+                let one = self.entries.existing_by_name(one)?;
                 self.entries.update(&mut Entry { stamp: *stamp, ..one.clone() })?;
-                self.entries.exchange(&one, &self.entries.existing(other)?)
+                self.entries.exchange(&one, &self.entries.existing_by_name(other)?)
             }
             Action::Attributes { id, new } => {
                 // Here and below, the entry of a removed file may be gone already. There is nothing to change then.

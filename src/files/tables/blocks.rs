@@ -209,8 +209,7 @@ impl<'a> VoterTable<'a> {
     }
 
     /// Raises the number without changing the voters, so that all unpublished blocks have to be sent again.
-// RENAME raise_number -> start_new_voter_set
-    pub fn raise_number(&self) -> Result<()> {
+    pub fn start_new_voter_set(&self) -> Result<()> {
         self.transaction
             .run("UPDATE block_totals SET voters_number = voters_number + 1", [])
             .map(drop)
@@ -269,7 +268,7 @@ mod tests {
         let tables = Tables::new(&sql, 1, 0);
         let sent_with = tables.voters().get().unwrap().number;
         assert!(tables.voters().check(sent_with).is_ok());
-        tables.voters().raise_number().unwrap();
+        tables.voters().start_new_voter_set().unwrap();
         assert!(tables.voters().check(sent_with).is_err());
     }
 

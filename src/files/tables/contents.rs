@@ -117,7 +117,7 @@ impl<'a> Contents<'a> {
         if old.len().max(pieces.len()) > 1
             && (changed_ranges.into_iter().any(is_range_loose) || self.loose_files.has(file)?)
         {
-            self.loose_files.note(file, pieces)?;
+            self.loose_files.list_if_loose(file, pieces)?;
         }
         Ok(())
     }
@@ -153,7 +153,7 @@ impl<'a> Contents<'a> {
         tail.extend(bytes);
         pieces.truncate(index);
         for piece in tail.chunks(PIECE_BYTES as usize) {
-            pieces.push(self.pieces.store(&Piece::new(piece.to_vec()))?);
+            pieces.push(self.pieces.store_uploaded(&Piece::new(piece.to_vec()))?);
         }
         self.note_appended(entry.id, stamp, draft_size)?;
         entry.stamp = stamp;
@@ -222,7 +222,7 @@ impl<'a> Contents<'a> {
         for file in &files {
             // A patch uses a block if the piece beneath it lies in that block.
             let bases =
-                self.entries.pieces(*file)?.into_iter().map(|id| Ok(self.pieces.unpatched(id)?.0));
+                self.entries.pieces(*file)?.into_iter().map(|id| Ok(self.pieces.chain_of(id)?.0));
             let mut used = bases.collect::<Result<Vec<_>>>()?.into_iter().filter_map(block_of);
             if used.any(|(block, _)| blocks.contains(&block)) {
                 // A file that was removed a moment ago has no path.
@@ -256,7 +256,7 @@ mod tests {
         let sql = tree();
         let tables = on(&sql, 1, 0);
         let version = Entry { permissions: FILE, size: 1, version: 0xab, ..Entry::default() };
-        let piece = tables.pieces().store(&Piece::new(vec![1])).unwrap();
+        let piece = tables.pieces().store_uploaded(&Piece::new(vec![1])).unwrap();
         tables.entries().make_directories(b"lost+found/web", DIRECTORY).unwrap();
         assert!(!tables.contents().has_set_aside().unwrap());
         for _ in 0..2 {

@@ -92,7 +92,7 @@ impl<'a> Entries<'a> {
                 ctime_ns: row.get(8)?,
                 version: row.get(9)?,
                 stamp: row.get(10)?,
-                hard_links: row.get(11)?,
+                extra_names: row.get(11)?,
                 link_row: None,
             })
         })
@@ -151,8 +151,7 @@ impl<'a> Entries<'a> {
     }
 
     /// Like [`Self::child`], but a missing name is ENOENT.
-    // RENAME existing -> existing_by_name
-    pub fn existing(&self, name: &Name) -> Result<Entry> {
+    pub fn existing_by_name(&self, name: &Name) -> Result<Entry> {
         self.child(name.parent, &name.name)?.ok_or(Errno(libc::ENOENT))
     }
 
@@ -263,7 +262,7 @@ impl<'a> Entries<'a> {
     /// The paths of all names of a file.
     pub fn paths(&self, file: &Entry) -> Result<Vec<Vec<u8>>> {
         let mut paths = vec![self.path(file.id)?];
-        if file.hard_links > 0 {
+        if file.extra_names > 0 {
             let query = "SELECT parent, name FROM entries WHERE mode = 0 AND version = ?";
             let names: Vec<(FileId, Vec<u8>)> =
                 self.transaction.rows(query, [file.id], |row| row.try_into())?;
@@ -368,7 +367,7 @@ impl<'a> Entries<'a> {
 
     /// Gives a file a further name. Its row gets the id `row`. Returns the file under that name.
     pub fn link(&self, file: &Entry, row: FileId, parent: FileId, name: &[u8]) -> Result<Entry> {
-        if file.hard_links >= HARD_LINKS_MAX {
+        if file.extra_names >= HARD_LINKS_MAX {
             return Err(Errno(libc::EMLINK));
         }
         let permissions = Permissions { mode: HARD_LINK, ..Permissions::default() };
@@ -384,8 +383,7 @@ impl<'a> Entries<'a> {
     ///
     /// The file's own row has to stay, because its id identifies the file. So if the name is that of the own row, any
     /// one hard link is deleted instead, and the own row takes over its name.
-    // RENAME unlink -> remove_one_of_several_names
-    fn unlink(&self, file: &Entry) -> Result<()> {
+    fn remove_one_of_several_names(&self, file: &Entry) -> Result<()> {
         let link = match file.link_row {
             Some(row) => self.get(row)?,
             None => self.select("mode = 0 AND version = ? LIMIT 1", [file.id])?.pop(),
@@ -483,8 +481,8 @@ impl<'a> Entries<'a> {
         if self.any_child(entry.id)?.is_some() {
             return Err(Errno(libc::ENOTEMPTY));
         }
-        if entry.hard_links > 0 {
-            return self.unlink(entry);
+        if entry.extra_names > 0 {
+            return self.remove_one_of_several_names(entry);
         }
         // A directory that looks empty here may still have sockets or pipes of other nodes. They are removed with it.
         for removed in self.select("parent = ?", [entry.id])?.iter().chain([entry]) {
@@ -641,7 +639,7 @@ mod tests {
             }
             for (name, others) in order.into_iter().zip([2, 1, 0]) {
                 let found = tables.entries().child(ROOT, name).unwrap().unwrap();
-                assert_eq!((found.id, found.hard_links), (file.id, others));
+                assert_eq!((found.id, found.extra_names), (file.id, others));
                 tables.entries().remove(&found, ExpectedKind::File).unwrap();
                 assert_eq!(tables.entries().children(ROOT).unwrap().len(), others as usize);
                 assert_eq!(tables.entries().named(file.id).unwrap().is_some(), others > 0);

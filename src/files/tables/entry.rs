@@ -94,8 +94,7 @@ pub struct Entry {
     pub stamp: i64,
     /// How many further names the file has.
     #[serde(skip)]
-    // RENAME hard_links -> extra_names
-    pub hard_links: u32,
+    pub extra_names: u32,
     /// Each further name of a file is a row of its own. If the file was found by such a name, this is the id of that
     /// row, and `parent` and `name` are those of that row.
     #[serde(skip)]

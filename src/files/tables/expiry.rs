@@ -56,8 +56,7 @@ enum Table {
 
 impl Table {
     /// Returns the query for the id and the stamp of each unused row.
-    // RENAME unused -> unused_query
-    fn unused(self) -> String {
+    fn unused_query(self) -> String {
         match self {
             Self::Entries => format!("SELECT id, ctime_ns FROM entries WHERE parent = {REMOVED}"),
             Self::Pieces => "SELECT id, expires_ns FROM pieces WHERE uses = 0".to_owned(),
@@ -77,8 +76,7 @@ pub struct UnusedRow {
 impl UnusedRow {
     /// For a piece or a block, returns the id by which the nodes release it, and its stamp. A block has the id of its
     /// first piece. Returns `None` for an entry.
-    // RENAME content -> release_key
-    pub fn content(&self) -> Option<(PieceId, i64)> {
+    pub fn release_key(&self) -> Option<(PieceId, i64)> {
         match self.table {
             Table::Entries => None,
             Table::Pieces => Some((self.id, self.stamp)),
@@ -151,7 +149,7 @@ impl<'a> UnusedRows<'a> {
         let mut all = Vec::new();
         for table in [Table::Entries, Table::Pieces, Table::Blocks] {
             all.extend(self.transaction.rows(
-                &format!("{} LIMIT ?", table.unused()),
+                &format!("{} LIMIT ?", table.unused_query()),
                 [WATCHED_MAX.cast_signed()],
                 |row| Ok(UnusedRow { table, id: row.get(0)?, stamp: row.get(1)? }),
             )?);
@@ -171,9 +169,8 @@ impl<'a> UnusedRows<'a> {
     }
 
     /// Deletes a row, unless it was used or renewed since it was read.
-    // RENAME expire -> delete_expired
-    pub fn expire(&self, UnusedRow { table, id, stamp }: UnusedRow) -> Result<()> {
-        let query = format!("{} AND id = ?", table.unused());
+    pub fn delete_expired(&self, UnusedRow { table, id, stamp }: UnusedRow) -> Result<()> {
+        let query = format!("{} AND id = ?", table.unused_query());
         let present_stamp = self.transaction.rows(&query, [id], |row| row.get::<_, i64>(1))?;
         if present_stamp != [stamp] {
             return Ok(());
@@ -212,7 +209,7 @@ mod tests {
         let tables = on(&sql, 1, 0);
         let mut file = tables.entries().insert(ROOT, b"a", FILE, b"").unwrap();
         let (block, _) = tables.blocks().register([7; 32], 9).unwrap();
-        let piece = tables.pieces().store(&Piece::new(vec![1; 30])).unwrap();
+        let piece = tables.pieces().store_uploaded(&Piece::new(vec![1; 30])).unwrap();
         let replaced = || {
             let (mut timers, now) = (ExpiryTimers::default(), Instant::now());
             timers.update(&tables.unused_rows().all().unwrap(), now, EXPIRY);
@@ -240,7 +237,7 @@ mod tests {
             let writer = on(&sql, 2, clock);
             let mut tidy = leader(&sql);
             let (block, _) = writer.blocks().register([7; 32], 9).unwrap();
-            let ahead = writer.pieces().store(&Piece::new(vec![1])).unwrap();
+            let ahead = writer.pieces().store_uploaded(&Piece::new(vec![1])).unwrap();
             let mut left_at = |seconds| {
                 tidy(seconds);
                 (
@@ -263,7 +260,7 @@ mod tests {
         let (block, _) = tables.blocks().register([7; 32], 9).unwrap();
         let row = tables.unused_rows().all().unwrap()[0];
         on(&sql, 2, 1).blocks().renew(block.id).unwrap();
-        tables.unused_rows().expire(row).unwrap();
+        tables.unused_rows().delete_expired(row).unwrap();
         assert_eq!(tables.blocks().get(block.id).unwrap(), Some(block));
     }
 }

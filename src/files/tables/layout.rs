@@ -49,8 +49,7 @@ pub fn block_of(piece: PieceId) -> Option<(BlockId, usize)> {
 
 /// Returns the id under which the piece's uses are counted. All pieces of a block share one count, under the id of the
 /// first. Any other piece has its own.
-// RENAME row_of -> use_count_key
-pub fn row_of(piece: PieceId) -> PieceId {
+pub fn use_count_key(piece: PieceId) -> PieceId {
     block_of(piece).map_or(piece, |(block, _)| in_block(block, 0))
 }
 
@@ -59,8 +58,7 @@ const PATCH: PieceId = 1 << 61;
 
 /// The bit in the id of a patch which says that its chain begins with a hole or a piece of a block. The tree then
 /// stores only the patches, and no whole piece.
-// RENAME OUTSIDE_THE_TREE -> BASE_IS_BLOCK_OR_HOLE
-const OUTSIDE_THE_TREE: PieceId = 1 << WEIGHT_BITS;
+const BASE_IS_BLOCK_OR_HOLE: PieceId = 1 << WEIGHT_BITS;
 
 /// Where the unique number in the id of a patch begins.
 const PATCH_NUMBER_SHIFT: u32 = WEIGHT_BITS + 1;
@@ -90,13 +88,13 @@ pub fn can_be_patched(base: PieceId, bytes: usize) -> bool {
 }
 
 fn is_patch_on_block_or_hole(piece: PieceId) -> bool {
-    is_patch(piece) && piece & OUTSIDE_THE_TREE != 0
+    is_patch(piece) && piece & BASE_IS_BLOCK_OR_HOLE != 0
 }
 
 /// Returns the id of a new patch of this size on `base`. `number` must be unique.
 pub fn patch_id(number: i64, base: PieceId, bytes: usize) -> PieceId {
     let is_outside = base == HOLE || block_of(base).is_some() || is_patch_on_block_or_hole(base);
-    let outside_bit = if is_outside { OUTSIDE_THE_TREE } else { 0 };
+    let outside_bit = if is_outside { BASE_IS_BLOCK_OR_HOLE } else { 0 };
     PATCH | number << PATCH_NUMBER_SHIFT | outside_bit | weight_with(base, bytes).min(WEIGHT_MAX)
 }
 

@@ -69,20 +69,20 @@ impl<'a> LockRows<'a> {
         range: ByteRange,
         kind: LockKind,
     ) -> Result<Option<FileLock>> {
-        self.held_conflict((locker, range, kind), |_| false)
+        self.conflict_ignoring_released((locker, range, kind), |_| false)
     }
 
     /// Like [`Self::conflict`], but ignores the lockers of this node for which `is_released` holds. Their programs have
     /// released them, and only the commit of that is missing.
-    // RENAME held_conflict -> conflict_ignoring_released
-    pub fn held_conflict(
+    pub fn conflict_ignoring_released(
         &self,
         (locker, range, kind): (Locker, ByteRange, LockKind),
         is_released: impl Fn(Locker) -> bool,
     ) -> Result<Option<FileLock>> {
         let mut table = self.lock_table(locker)?;
         loop {
-            let Some(lock) = table.get_lock((self.transaction.node(), locker.owner), range, kind)
+            let Some(lock) =
+                table.find_conflict((self.transaction.node(), locker.owner), range, kind)
             else {
                 return Ok(None);
             };
@@ -322,8 +322,10 @@ impl<'a> LeaseTable<'a> {
     /// A lock needs none if its file lies in the directory of an application (a service that the cluster runs on one
     /// node at a time), and its node runs that application. If that node dies, the application's next start frees the
     /// lock. `holder_of` returns the node that runs the application which owns a path.
-    // RENAME nodes_in_need -> nodes_that_need_a_lease
-    pub fn nodes_in_need(&self, holder_of: impl Fn(&[u8]) -> Option<i64>) -> Result<BTreeSet<i64>> {
+    pub fn nodes_that_need_a_lease(
+        &self,
+        holder_of: impl Fn(&[u8]) -> Option<i64>,
+    ) -> Result<BTreeSet<i64>> {
         let mut nodes = BTreeSet::new();
         let query = "SELECT DISTINCT node, file FROM locks";
         for (node, file) in
@@ -376,7 +378,10 @@ mod tests {
         let range = ByteRange { start: 0, end: 9 };
         let asked = (locker(9), range, LockKind::Exclusive);
         let conflict = |released| {
-            on(&sql, 1, 0).locks().held_conflict(asked, |it| it.owner == released).unwrap()
+            on(&sql, 1, 0)
+                .locks()
+                .conflict_ignoring_released(asked, |it| it.owner == released)
+                .unwrap()
         };
         on(&sql, 1, 0).locks().lock(locker(5), 55, range, LockKind::Shared).unwrap();
         assert_eq!([conflict(4), conflict(5)].map(|lock| lock.map(|it| it.pid)), [Some(55), None]);
@@ -436,7 +441,7 @@ mod tests {
         };
         let in_need = |holder: Option<i64>| {
             let holder_of = |path: &[u8]| if path.starts_with(b"app/") { holder } else { None };
-            Vec::from_iter(tables.leases().nodes_in_need(holder_of).unwrap())
+            Vec::from_iter(tables.leases().nodes_that_need_a_lease(holder_of).unwrap())
         };
         lock(1, &inside);
         lock(2, &inside);

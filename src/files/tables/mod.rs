@@ -40,7 +40,7 @@ pub use entry::{
 pub use expiry::{ExpiryTimers, UnusedRow};
 pub use layout::{
     HOLE, PieceId, RANGE_PIECES, block_of, can_be_patched, differences, from_bytes, in_block,
-    is_loose, is_patch, is_worth_a_block, patch_id, pieces_of_range, row_of, to_bytes,
+    is_loose, is_patch, is_worth_a_block, patch_id, pieces_of_range, to_bytes, use_count_key,
 };
 pub use locks::{FileLock, Locker, WantedLock};
 pub use patch::Patch;
@@ -93,9 +93,8 @@ impl<'a> Tables<'a> {
     }
 
     /// Returns the same SQLite transaction, for replaying a change that `node` has made at this time.
-    // RENAME as_of -> acting_as
-    pub fn as_of(&self, node: i64, now_ns: i64) -> Self {
-        Self::from_transaction(self.transaction.as_of(node, now_ns))
+    pub fn acting_as(&self, node: i64, now_ns: i64) -> Self {
+        Self::from_transaction(self.transaction.acting_as(node, now_ns))
     }
 
     pub fn transaction(&self) -> &Transaction<'a> {

@@ -36,8 +36,7 @@ impl Patch {
     }
 
     /// How many bytes it changes.
-    // RENAME bytes -> changed_len
-    pub fn bytes(&self) -> usize {
+    pub fn changed_len(&self) -> usize {
         self.ranges.iter().map(|(_, bytes)| bytes.len()).sum()
     }
 
@@ -70,7 +69,7 @@ mod tests {
             new.resize(len, 0);
             writes.iter().filter(|at| **at < len).for_each(|at| new[*at] = 9);
             let patch = Patch::between(&base, &new);
-            prop_assert!(patch.bytes() <= writes.len() * UNIT_BYTES);
+            prop_assert!(patch.changed_len() <= writes.len() * UNIT_BYTES);
             let mut patched = base;
             patch.apply_to(&mut patched);
             prop_assert_eq!(patched, new);

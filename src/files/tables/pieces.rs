@@ -28,7 +28,7 @@ use rusqlite::params;
 use sha2::{Digest, Sha256};
 
 use super::blocks::BlockTable;
-use super::layout::{HOLE, PieceId, block_of, is_patch, patch_id, row_of};
+use super::layout::{HOLE, PieceId, block_of, is_patch, patch_id, use_count_key};
 use super::patch::Patch;
 use super::transaction::Transaction;
 use super::upload_stamp::upload_stamp;
@@ -87,7 +87,7 @@ impl<'a> Pieces<'a> {
             return Ok(Vec::new());
         }
         if is_patch(id) {
-            let (base, patches) = self.unpatched(id)?;
+            let (base, patches) = self.chain_of(id)?;
             let mut piece = self.read(base)?;
             for patch in patches {
                 patch.apply_to(&mut piece);
@@ -113,8 +113,7 @@ impl<'a> Pieces<'a> {
 
     /// Stores an uploaded piece, which no file uses yet, and returns its id. If an equal piece exists, it returns that
     /// one, and postpones its expiry.
-    // RENAME store -> store_uploaded
-    pub fn store(&self, piece: &Piece) -> Result<PieceId> {
+    pub fn store_uploaded(&self, piece: &Piece) -> Result<PieceId> {
         let expires_ns = upload_stamp(self.transaction.now_ns());
         if let Some(id) = self.with_hash(piece.sha256)? {
             self.transaction.run(
@@ -128,8 +127,7 @@ impl<'a> Pieces<'a> {
     }
 
     /// Returns the id of the piece that has these bytes, or else allocates a new id. It stores nothing.
-    // RENAME id_for -> find_or_allocate_id
-    pub fn id_for(&self, bytes: &[u8]) -> Result<PieceId> {
+    pub fn find_or_allocate_id(&self, bytes: &[u8]) -> Result<PieceId> {
         if let Some(sha256) = hash_if_worth_sharing(bytes)
             && let Some(id) = self.with_hash(sha256)?
         {
@@ -221,7 +219,7 @@ impl<'a> Pieces<'a> {
         }
         let mut top = new_base;
         for patch in &patches {
-            let copy = patch_id(self.transaction.next_number()?, top, patch.bytes());
+            let copy = patch_id(self.transaction.next_number()?, top, patch.changed_len());
             self.insert_patch(copy, top, patch)?;
             top = copy;
         }
@@ -237,7 +235,7 @@ impl<'a> Pieces<'a> {
             while all.insert(id) && is_patch(id) {
                 match self.base_of(id) {
                     Err(FileError::PieceGone) => break,
-                    base => id = row_of(base?),
+                    base => id = use_count_key(base?),
                 }
             }
         }
@@ -263,8 +261,7 @@ impl<'a> Pieces<'a> {
     }
 
     /// Returns the piece at the bottom of the chain of `id`, and the patches in the order in which they apply to it.
-    // RENAME unpatched -> chain_of
-    pub fn unpatched(&self, id: PieceId) -> Result<(PieceId, Vec<Patch>)> {
+    pub fn chain_of(&self, id: PieceId) -> Result<(PieceId, Vec<Patch>)> {
         self.chain_down_to(id, None)
     }
 
@@ -309,10 +306,10 @@ mod tests {
         let sql = tree();
         let tables = on(&sql, 1, 0);
         for (bytes, is_shared) in [(vec![1; 4095], false), (vec![1; 4096], true)] {
-            let id = tables.pieces().id_for(&bytes).unwrap();
+            let id = tables.pieces().find_or_allocate_id(&bytes).unwrap();
             tables.pieces().store_replayed(id, &bytes).unwrap();
             assert_eq!(tables.pieces().read(id).unwrap(), bytes);
-            assert_eq!(tables.pieces().id_for(&bytes).unwrap() == id, is_shared);
+            assert_eq!(tables.pieces().find_or_allocate_id(&bytes).unwrap() == id, is_shared);
         }
         let hashes = tables.transaction().value("SELECT count(sha256) FROM pieces", []).unwrap();
         assert_eq!(hashes, Some(1));
@@ -326,8 +323,8 @@ mod tests {
         let tables = on(&sql, 1, 0);
         let [mut a, mut b, mut c] =
             [b"a", b"b", b"c"].map(|name| tables.entries().insert(ROOT, name, FILE, b"").unwrap());
-        let [piece, same] =
-            [(); 2].map(|()| tables.pieces().store(&Piece::new(b"content".to_vec())).unwrap());
+        let [piece, same] = [(); 2]
+            .map(|()| tables.pieces().store_uploaded(&Piece::new(b"content".to_vec())).unwrap());
         assert_eq!(piece, same);
         tables.contents().set(&mut a, &[piece, piece], PIECE_BYTES + 7).unwrap();
         tables.contents().set(&mut b, &[piece], 7).unwrap();
@@ -354,13 +351,13 @@ mod tests {
         let mut tidy = leader(&sql);
         let mut file = tables.entries().insert(ROOT, b"a", FILE, b"").unwrap();
         let mut content = vec![1; 1000];
-        let mut chain = vec![tables.pieces().store(&Piece::new(content.clone())).unwrap()];
+        let mut chain = vec![tables.pieces().store_uploaded(&Piece::new(content.clone())).unwrap()];
         tables.contents().set(&mut file, &chain, 1000).unwrap();
         for at in [0, 500, 999] {
             let base = *chain.last().unwrap();
             content[at] = 2;
             let patch = Patch::between(&tables.pieces().read(base).unwrap(), &content);
-            let id = patch_id(tables.next_number().unwrap(), base, patch.bytes());
+            let id = patch_id(tables.next_number().unwrap(), base, patch.changed_len());
             tables.pieces().insert_patch(id, base, &patch).unwrap();
             tables.contents().set(&mut file, &[id], 1000).unwrap();
             chain.push(id);

@@ -63,8 +63,7 @@ impl<'a> Transaction<'a> {
     }
 
     /// Returns another handle on the same SQLite transaction, for replaying a change that `node` made at `now_ns`.
-    // RENAME as_of -> acting_as
-    pub(super) fn as_of(&self, node: i64, now_ns: i64) -> Self {
+    pub(super) fn acting_as(&self, node: i64, now_ns: i64) -> Self {
         Self { retention_ns: self.retention_ns, ..Self::new(self.sql, node, now_ns) }
     }
 

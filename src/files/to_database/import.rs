@@ -15,7 +15,7 @@ use crate::tables::{HOLE, PIECE_BYTES};
 use crate::tree_copy::write_out;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::engine::WorkStage;
-use litefs_py_store::{SqliteFile, SqliteFileError, beside, play_back, read_schema};
+use litefs_py_store::{SqliteFile, SqliteFileError, beside, read_schema, roll_back_hot_journal};
 
 /// A journal that names a super-journal ends with this (`writeSuperJournal`, pager.c).
 const JOURNAL_MAGIC: [u8; 8] = [0xd9, 0xd5, 0x05, 0xf9, 0x20, 0xa1, 0x63, 0xd7];
@@ -91,7 +91,7 @@ impl ToDatabase {
         }
         // Roll the journal back, merge the WAL into the main file, and check that SQLite can read the schema.
         let recover = || {
-            play_back(path)?;
+            roll_back_hot_journal(path)?;
             let file = SqliteFile::open(path)?;
             if !file.ends_with_last_page()? {
                 let why = UNEVEN_END.to_owned();

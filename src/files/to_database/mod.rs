@@ -45,7 +45,7 @@ use super::tables::{FileId, Tables};
 use super::to_file::find_node_with_user;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::file_api::Databases;
-use litefs_py_commit::{IgnoredUsers, Usage};
+use litefs_py_commit::{IgnoredPrograms, Usage};
 use litefs_py_logic::life_cycle::{Call, Content, FileUse, Form, Step};
 use parts::{PARTS, Parts, drop_parts, find_parts, versions_of};
 use rejection::{IN_USE, LastRejection, Rejection, find_rejection, name_of};
@@ -227,7 +227,7 @@ impl ToDatabase {
                 return Ok(None);
             }
             // This fails if the file belongs to an application that another node runs.
-            this.context.tree.check_grant_of(tables, file)?;
+            this.context.tree.check_grant_of_entry(tables, file)?;
             let rejection = find_rejection(tables, &main, &parts, uid, writes)?
                 .or_else(|| this.rejection.reason_for(&versions_of(&parts)).map(Rejection));
             let content = match (&rejection, main.size) {
@@ -279,7 +279,7 @@ impl ToDatabase {
     async fn publish(&self, open: &Arc<OpenFile>, caller: SqliteCaller) -> Result<()> {
         let may_be_mapped = {
             let mut openers = open.draft.lock().state.users.openers.clone().into_iter();
-            openers.any(|(handle, opener)| opener.may_map && handle != caller.handle)
+            openers.any(|(handle, opener)| opener.is_read_write && handle != caller.handle)
         };
         if may_be_mapped {
             // The kernel writes dirty pages back to the daemon before it drops them from its cache.
@@ -304,7 +304,7 @@ impl ToDatabase {
             &self.context.slow_pool,
             name,
             is_writer,
-            IgnoredUsers::Nobody,
+            IgnoredPrograms::Nobody,
         );
         let Some(node) = writer.await? else { return Ok(()) };
         let why =

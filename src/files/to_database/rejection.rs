@@ -39,7 +39,7 @@ pub fn find_rejection(
     uid: u32,
     writes: bool,
 ) -> Result<Option<Rejection>> {
-    if main.hard_links > 0 {
+    if main.extra_names > 0 {
         return Ok(Some(Rejection("it has several names".to_owned())));
     }
     for (suffix, entry) in PARTS.iter().zip(parts).skip(1) {

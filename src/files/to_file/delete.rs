@@ -35,7 +35,7 @@ impl ToFile {
         let tree = Arc::clone(&self.context.tree);
         let mark = move |tables: &Tables<'_>| match entry_of(&name_to_mark, tables)? {
             Some(mut entry) if !entry.is_tombstone() => {
-                tree.check_grant_of(tables, entry.id)?;
+                tree.check_grant_of_entry(tables, entry.id)?;
                 entry.stamp = TOMBSTONE;
                 tables.entries().update(&mut entry)
             }

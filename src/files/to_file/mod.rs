@@ -30,7 +30,7 @@ use super::tables::{Entry, ExpectedKind, Tables, check_size};
 use litefs_py_base::transfer::TransferError;
 use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::file_api::DatabaseFiles;
-use litefs_py_commit::{Database, IgnoredUsers};
+use litefs_py_commit::{Database, IgnoredPrograms};
 pub use users::{CLOSE_TIMEOUT, POLL_INTERVAL, find_node_with_user};
 
 /// How long a copy waits for transactions that are being applied.
@@ -55,7 +55,7 @@ impl Attempt {
 fn is_still_at(database: &Database, position: Position) -> bool {
     let last_log_index = u64::MAX;
     !database.state().is_deleted()
-        && database.state().shows(last_log_index)
+        && database.state().is_visible(last_log_index)
         && database.store().position() == position
 }
 
@@ -71,7 +71,7 @@ impl ToFile {
     }
 
     /// Fails with EBUSY if a program on any node has the database open, because a copy could lack its next COMMIT.
-    pub async fn check_unused(&self, name: &DatabaseName, except: IgnoredUsers) -> Result<()> {
+    pub async fn check_unused(&self, name: &DatabaseName, except: IgnoredPrograms) -> Result<()> {
         let user = find_node_with_user(
             &self.context.tree,
             &self.context.slow_pool,
@@ -88,13 +88,12 @@ impl ToFile {
 
     /// Waits until this node has applied the other nodes' commits to the database, for at most [`EXPORT_TIMEOUT`].
     pub async fn catch_up_with(&self, name: &DatabaseName) {
-        self.context.tree.databases.visibility().catch_up(name, EXPORT_TIMEOUT).await;
+        self.context.tree.databases.visibility().try_barrier_of(name, EXPORT_TIMEOUT).await;
     }
 
     /// Waits until the conversion that made this database out of an ordinary file has released its lock on that file,
     /// which happens only after the first commit. Fails with EBUSY if that takes too long.
-    // RENAME await_conversion -> await_end_of_import
-    pub async fn await_conversion(&self, name: &DatabaseName) -> Result<()> {
+    pub async fn await_end_of_import(&self, name: &DatabaseName) -> Result<()> {
         match self.context.tree.entry_at(name.as_str().as_bytes())? {
             Some(entry) => await_conversion(&self.context.tree, entry.id, libc::EBUSY).await,
             None => Ok(()),
@@ -102,7 +101,7 @@ impl ToFile {
     }
 
     /// Removes a database to which nothing was committed, and uncovers the file beneath it. Returns whether it did.
-    pub fn discard_empty(&self, name: &DatabaseName, except: IgnoredUsers) -> bool {
+    pub fn discard_empty(&self, name: &DatabaseName, except: IgnoredPrograms) -> bool {
         self.context.tree.databases.ordinary_files().discard_empty(name, except)
     }
 
@@ -112,14 +111,14 @@ impl ToFile {
     pub async fn turn_into_files(
         self: &Arc<Self>,
         names: &[DatabaseName],
-        except: IgnoredUsers,
+        except: IgnoredPrograms,
         companions: &'static [&'static str],
     ) -> Result<()> {
         for name in names {
             // This fails if the database belongs to an application that another node runs.
             self.context.tree.check_grant(name.as_str().as_bytes())?;
             self.check_unused(name, except).await?;
-            self.await_conversion(name).await?;
+            self.await_end_of_import(name).await?;
         }
         'names: for name in names {
             for _ in 0..ATTEMPTS {
@@ -139,7 +138,7 @@ impl ToFile {
     async fn try_once(
         self: &Arc<Self>,
         name: &DatabaseName,
-        except: IgnoredUsers,
+        except: IgnoredPrograms,
         companions: &'static [&'static str],
     ) -> Result<Attempt> {
         let Some(database) = self.context.tree.databases.find(name) else {
@@ -152,8 +151,11 @@ impl ToFile {
         };
         // If the database is still in use, the user is the calling program, which `except` allows. That program has
         // seen a `-wal` in the directory, and will rename it next. So that file has to exist.
-        let companions =
-            if companions.is_empty() && database.is_used() { &["-wal"] } else { companions };
+        let companions = if companions.is_empty() && database.is_used_by_sqlite() {
+            &["-wal"]
+        } else {
+            companions
+        };
         let this = Arc::clone(self);
         let copied =
             self.context.slow_pool.try_run(move || this.copy_into_entry(&database, companions));
@@ -170,7 +172,11 @@ impl ToFile {
         self.context
             .slow_pool
             .try_run(move || {
-                Ok(tree.databases.ordinary_files().delete_at(&name, incarnation, position)?)
+                Ok(tree.databases.ordinary_files().delete_if_unchanged(
+                    &name,
+                    incarnation,
+                    position,
+                )?)
             })
             .await
             .map(Attempt::done_if)
@@ -199,7 +205,7 @@ impl ToFile {
         let database = Arc::clone(database);
         let tree = Arc::clone(&self.context.tree);
         block_on(self.context.queue.submit_and_fetch(
-            ChangeKind::Content(upload.bytes()),
+            ChangeKind::Content(upload.unstored_bytes()),
             move |tables| {
                 if !is_still_at(&database, position) {
                     return Ok(None);

@@ -7,7 +7,7 @@ use crate::error::Result;
 use crate::pool::Pool;
 use crate::tree::Tree;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::{IgnoredUsers, Usage};
+use litefs_py_commit::{IgnoredPrograms, Usage};
 
 /// The kernel reports a last close only after `close` has returned. The daemon waits this long for it.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
@@ -21,12 +21,12 @@ pub async fn find_node_with_user(
     slow_pool: &Pool,
     name: &DatabaseName,
     counts: fn(Usage) -> bool,
-    except: IgnoredUsers,
+    except: IgnoredPrograms,
 ) -> Result<Option<String>> {
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
         let (databases, name) = (Arc::clone(&tree.databases), name.clone());
-        let find_user = move || Ok(databases.ordinary_files().user_of(&name, counts, except)?);
+        let find_user = move || Ok(databases.ordinary_files().node_using(&name, counts, except)?);
         let user = slow_pool.try_run(find_user).await?;
         if user.is_none() || Instant::now() >= deadline {
             return Ok(user);

@@ -16,7 +16,7 @@ use futures::executor::block_on;
 
 use super::{Tree, VERDICT_TIMEOUT};
 use crate::error::{FileError, Result};
-use crate::records::{FoldInput, Uncommitted, set_aside_lost};
+use crate::records::{FoldInput, RecordRun, set_aside_lost};
 use crate::tables::Tables;
 use litefs_py_commit::{OwnOutcome, WriteReservation};
 use litefs_py_logic::cluster::Marks;
@@ -105,7 +105,7 @@ impl Tree {
             self.check_growth(transaction.pages, reserve_bytes)?;
         }
 
-        changed_keys.extend(fold_input.uncommitted.iter().flat_map(Uncommitted::keys));
+        changed_keys.extend(fold_input.uncommitted.iter().flat_map(RecordRun::keys));
         changed_keys.sort_unstable();
         changed_keys.dedup();
         self.propose(reservation, &transaction, changed_keys, &marks)
@@ -132,7 +132,7 @@ impl Tree {
             };
             Ok((tables.transaction().take_changed(), marks))
         })?;
-        let written = if connection.has_written() {
+        let written = if connection.has_changes() {
             connection.take_transaction().map_or(Written::OnOutdatedTree, Written::Pages)
         } else {
             Written::Nothing
@@ -166,7 +166,7 @@ impl Tree {
             }
             OwnOutcome::Refused => Ok(Attempt::Outdated),
             // The wait has timed out. The transaction may still be committed.
-            OwnOutcome::Open(undecided) => {
+            OwnOutcome::Unconfirmed(undecided) => {
                 self.failed_commits.fetch_add(1, Ordering::SeqCst);
                 Err(FileError::Undecided(undecided, transaction.new.txid))
             }

@@ -145,8 +145,7 @@ impl Tree {
     }
 
     /// Returns how many transactions of this daemon have timed out before the log accepted or refused them.
-    // RENAME failed_commits -> timed_out_commits
-    pub fn failed_commits(&self) -> u64 {
+    pub fn timed_out_commits(&self) -> u64 {
         self.failed_commits.load(Ordering::SeqCst)
     }
 
@@ -195,12 +194,11 @@ impl Tree {
 
     /// Returns the marks of the stored tree.
     pub fn stored_marks(&self) -> Result<Marks> {
-        self.read_folded(|tables| tables.marks().all())
+        self.read_without_overlay(|tables| tables.marks().all())
     }
 
     /// Reads only the stored tree, without the records that are not folded yet.
-    // RENAME read_folded -> read_without_overlay
-    pub fn read_folded<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
+    pub fn read_without_overlay<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
         self.with_stored_connection(|connection| self.run(connection, &work))
     }
 

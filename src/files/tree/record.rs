@@ -89,8 +89,10 @@ impl Tree {
             // says whether it follows one.
             let own_record = OwnRecord::new(writer.clone(), &record, durability, changed_keys)?;
             let mut overlay = self.overlay.lock();
-            let add_to_journal =
-                |follows_commit| self.own_records.add(OwnRecord { follows_commit, ..own_record });
+            let add_to_journal = |follows_commit| {
+                self.own_records
+                    .add(OwnRecord { follows_pending_commit: follows_commit, ..own_record })
+            };
             if self.databases.cluster().add_record(writer.epoch, add_to_journal).is_err() {
                 return Ok(None);
             }

@@ -95,12 +95,12 @@ impl Files {
         self.start_periodic(FOLD_PERIOD, "files-fold", move |files| {
             // First deal with records that can never take effect, because a reboot has lost a commit that came before
             // them. They are passed on, and open files whose version came from one of them fail with EIO.
-            files.context.committer.send_stranded();
+            files.context.committer.release_stranded();
             files.epochs.fence_lost_versions()?;
             timer.fold_if_due(&files.context.tree, &files.context.queue)
         })?;
         self.start_periodic(MAPPINGS_PERIOD, "files-mappings", |files| {
-            files.writeback.write_back_mappings()
+            files.writeback.flush_mappings()
         })
     }
 

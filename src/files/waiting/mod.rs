@@ -13,8 +13,8 @@ use super::error::{FileError, Result};
 use super::tables::{PieceId, Subject};
 use super::tree::Tree;
 use litefs_py_base::Position;
-use litefs_py_blocks::{BlockError, BlockId, Quorums};
-use litefs_py_commit::Announced;
+use litefs_py_blocks::{BlockError, BlockId, FetchSources};
+use litefs_py_commit::TreeChange;
 pub use verdict::{VerdictWait, calling_thread, on_behalf_of};
 
 /// How long a writer waits for this node to apply the newest commits of the tree. Then it goes on with what the node
@@ -46,21 +46,24 @@ impl Tree {
 
     /// Waits until the tree has moved on from `seen`, but no longer than `timeout`.
     pub async fn until_changed(&self, seen: Position, timeout: Duration) {
-        self.databases.visibility().until_at(&self.name, seen.txid.0 + 1, timeout).await;
+        self.databases
+            .visibility()
+            .try_until_shows_txid(&self.name, seen.txid.0 + 1, timeout)
+            .await;
     }
 
     /// A node announces a change to the others before they can see it, so that their readers wait for it. This returns
     /// such a change of `subject` (a name or an entry) that has not been applied here yet, and how long a reader may
     /// still wait.
-    pub fn announced(&self, subject: Subject<'_>) -> Option<(Announced, Duration)> {
-        self.databases.announced_changes().pending(subject.key())
+    pub fn announced(&self, subject: Subject<'_>) -> Option<(TreeChange, Duration)> {
+        self.databases.announced_changes().awaited_change(subject.key())
     }
 
     /// Waits until this node has applied all that was committed to the tree before the call. Without a quorum, nobody
     /// can say what that is, so it returns at once.
     pub async fn catch_up(&self) {
         if self.databases.cluster().has_recent_quorum() {
-            self.databases.visibility().catch_up(&self.name, CATCH_UP_TIMEOUT).await;
+            self.databases.visibility().try_barrier_of(&self.name, CATCH_UP_TIMEOUT).await;
         }
     }
 
@@ -88,8 +91,8 @@ impl Tree {
     }
 
     /// Returns the nodes that a fetch can ask.
-    pub fn quorums(&self) -> Quorums {
+    pub fn quorums(&self) -> FetchSources {
         let cluster = self.databases.cluster();
-        Quorums { others: cluster.others(), voters: cluster.quorum_set() }
+        FetchSources { others: cluster.others(), voters: cluster.quorum_set() }
     }
 }

@@ -14,7 +14,7 @@ use crate::error::{FileError, Result};
 use crate::tree::Tree;
 use litefs_py_base::Txid;
 use litefs_py_base::procfs::{self, Interruption};
-use litefs_py_commit::{CALLER_POLL_INTERVAL, Caller, Undecided};
+use litefs_py_commit::{CALLER_POLL_INTERVAL, Caller, UnconfirmedProposal};
 
 tokio::task_local! {
     /// The thread of the program whose FUSE request this task serves.
@@ -76,7 +76,7 @@ impl<'a> VerdictWait<'a> {
         {
             signal
         } else {
-            let callers = self.tree.databases.cluster().callers();
+            let callers = self.tree.databases.cluster().caller_watcher();
             callers.until_interrupted(Caller::Thread(thread), self.ends_on).await
         };
         match interruption {
@@ -125,7 +125,7 @@ impl<'a> VerdictWait<'a> {
 
     /// Waits for the verdict on the tree's transaction `txid`, whose commit has timed out as `undecided`. Returns
     /// whether it was committed, or an error if the wait ends early.
-    pub async fn await_verdict(&self, undecided: Undecided, txid: Txid) -> Result<bool> {
+    pub async fn await_verdict(&self, undecided: UnconfirmedProposal, txid: Txid) -> Result<bool> {
         // An accepted transaction counts only when this node has applied it, so that the caller can read its change.
         let outcome = || match undecided.is_accepted() {
             Some(true) if self.tree.position().txid < txid => None,

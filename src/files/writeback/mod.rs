@@ -129,9 +129,8 @@ impl Writeback {
 
     /// Publishes all drafts, because the mount is about to end. Those that fail are kept for the next start. Blocks the
     /// calling thread.
-    // RENAME write_back_all -> publish_all
-    pub fn write_back_all(&self) {
-        if let Err(error) = self.write_back_mappings() {
+    pub fn publish_all(&self) {
+        if let Err(error) = self.flush_mappings() {
             tracing::warn!(%error, "what programs have stored through mappings may be lost");
         }
         let open_files = self.context.open_files.all();
@@ -140,15 +139,14 @@ impl Writeback {
         ));
         // A running application's changes of files may be logged only locally so far (`crate::records`), and need a
         // quorum too.
-        if block_on(self.context.committer.commit_all()).is_err() {
+        if block_on(self.context.committer.wait_for_all()).is_err() {
             // What no quorum has is synced to the local disk instead. That call logs its own failure.
-            let _ = self.context.committer.sync_journal();
+            let _ = self.context.committer.sync_records();
         }
     }
 
     /// Makes the kernel write back the pages that programs have changed through mappings.
-    // RENAME write_back_mappings -> flush_mappings
-    pub(crate) fn write_back_mappings(&self) -> Result<()> {
+    pub(crate) fn flush_mappings(&self) -> Result<()> {
         let may_be_mapped = |open: &Arc<OpenFile>| open.draft.lock().state.may_be_mapped();
         if self.context.open_files.all().iter().any(may_be_mapped) {
             self.context.notifier.write_back()?;
@@ -177,7 +175,7 @@ mod tests {
         let open = new_open_file(directory.path());
         let mut draft = open.draft.lock();
         assert!(!is_due(&draft), "it has no changes");
-        draft.state.change = Change::Rewritten;
+        draft.state.change = Change::Other;
         draft.changed_at = Some(Instant::now() + Duration::from_hours(1));
         assert!(is_due(&draft), "it has no writer");
         draft.state.handles.insert(1, true);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::Writeback;
 use crate::open::{Change, Draft, OpenFile, WriterGuard};
 use crate::publish::Cause;
-use crate::small_change::is_sparse;
+use crate::small_change::has_small_distant_writes;
 
 /// A writer waits when it is this far ahead of the upload, so that little is left to send when its draft is due. A file
 /// is uploaded in ranges of 4 MiB, each as soon as it is full, so this has to be more than one range.
@@ -41,8 +41,9 @@ fn next_step(draft: &mut Draft) -> Step {
     let is_long_append = only_appends && appended_bytes >= UNPUBLISHED_APPEND_BYTES_MAX;
     // If the first upload is due but the writes are small and far apart, it is cheaper to publish only their
     // bytes than to upload whole ranges.
-    let is_first_upload_due = draft.sent.unsent_bytes >= UNSENT_BYTES_MAX && draft.sent.is_empty();
-    let has_many_small_writes = is_first_upload_due && is_sparse(draft);
+    let is_first_upload_due =
+        draft.sent.unsent_bytes >= UNSENT_BYTES_MAX && draft.sent.has_not_begun();
+    let has_many_small_writes = is_first_upload_due && has_small_distant_writes(draft);
     if is_long_append || has_many_small_writes || draft.is_range_list_filling_up() {
         Step::Publish
     } else if only_appends {
@@ -69,7 +70,7 @@ impl Writeback {
                     && open.draft.lock().sent.unsent_bytes >= UNSENT_BYTES_MAX
                 {
                     // The writer is too far ahead, and waits for this upload.
-                    let _ = self.context.sender.send_ahead(open).await;
+                    let _ = self.context.sender.upload_rest(open).await;
                 }
             }
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{WRITEBACK_DELAY, Writeback};
 use crate::open::OpenFile;
-use crate::records::Uncommitted;
+use crate::records::RecordRun;
 use crate::tables::now_ns;
 
 impl Writeback {
@@ -26,16 +26,18 @@ impl Writeback {
         let old_records = self
             .context
             .committer
-            .uncommitted()
+            .uncommitted_runs()
             .into_iter()
             .filter(|records| records.age() >= Some(WRITEBACK_DELAY));
         let mut paths: Vec<_> =
             self.context.open_files.all().iter().filter_map(path_if_overdue).collect();
         // Write-behind leaves two things uncommitted: the records of changes to files, and the commits of databases.
         paths.extend(
-            old_records.filter(Uncommitted::is_behind).map(|records| records.writer.directory),
+            old_records.filter(RecordRun::has_write_behind).map(|records| records.writer.directory),
         );
-        paths.extend(self.context.tree.databases.cluster().pending().overdue(WRITEBACK_DELAY));
+        paths.extend(
+            self.context.tree.databases.cluster().pending().overdue_databases(WRITEBACK_DELAY),
+        );
         paths
     }
 
@@ -51,7 +53,7 @@ impl Writeback {
         // Take the oldest of the drafts, the records and the commits of databases. `None` is less than any age.
         of_drafts
             .max(self.context.committer.age())
-            .max(self.context.tree.databases.cluster().pending().age())
+            .max(self.context.tree.databases.cluster().pending().oldest_commit_age())
             .map_or(Duration::ZERO, |age| age.max(Duration::from_millis(1)))
     }
 }

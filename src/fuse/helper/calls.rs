@@ -34,8 +34,7 @@ const DESCRIPTORS_MAX: usize = 16;
 
 /// A system call that may wait for a request to the mount.
 #[derive(Debug, Serialize, Deserialize)]
-// RENAME Call -> HelperCall
-pub(crate) enum Call {
+pub(crate) enum HelperCall {
     /// Sends these notifications to the kernel.
     Notify(Vec<Vec<u8>>),
     /// syncfs(2) for the mount at this path.
@@ -48,7 +47,7 @@ pub(crate) enum Call {
     Prod { path: OsString, core: usize },
 }
 
-impl Call {
+impl HelperCall {
     /// Makes the call in this process. Of several notifications, all are sent, and the first error is returned.
     pub fn make(&self, devices: &[Device]) -> io::Result<()> {
         match self {
@@ -113,9 +112,9 @@ impl Helper {
     }
 
     /// Asks the helper to make the call, and waits for its result. Returns `None` if the helper could not make it.
-    pub fn call(&self, call: &Call, devices: &[Device]) -> Option<io::Result<()>> {
+    pub fn call(&self, call: &HelperCall, devices: &[Device]) -> Option<io::Result<()>> {
         let (mut answer, answer_writer) = io::pipe().ok()?;
-        let devices = if matches!(call, Call::Notify(_)) { devices } else { &[] };
+        let devices = if matches!(call, HelperCall::Notify(_)) { devices } else { &[] };
         self.send(Some(call), answer_writer.as_fd(), devices).ok()?;
         // Now only the helper has the writing end, so the read below ends if the helper dies.
         drop(answer_writer);
@@ -136,7 +135,7 @@ impl Helper {
     /// Sends one packet. With a call, `file` is the pipe for its result. Without one, it is the `stat` file to watch.
     fn send(
         &self,
-        call: Option<&Call>,
+        call: Option<&HelperCall>,
         file: BorrowedFd<'_>,
         devices: &[Device],
     ) -> io::Result<()> {
@@ -164,7 +163,7 @@ pub const IO_URING_VARIABLE: &str = "LITEFS_PY_HELPER_IO_URING";
 /// A packet, as the helper receives it.
 pub(super) enum HelperCommand {
     /// Make this call, and write its errno, or 0, to `answer`.
-    Call { call: Call, answer: File, devices: Vec<Device> },
+    Call { call: HelperCall, answer: File, devices: Vec<Device> },
     /// Watch the daemon through its `/proc/<pid>/stat`, and fail the requests on these devices when it dies.
     Watch { stat: File, devices: Vec<Device> },
 }

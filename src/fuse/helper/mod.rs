@@ -20,5 +20,5 @@ mod calls;
 mod process;
 mod refusal;
 
-pub(super) use calls::{Call, Helper};
+pub(super) use calls::{Helper, HelperCall};
 pub use process::run as run_helper;

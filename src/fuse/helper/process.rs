@@ -24,7 +24,9 @@ use rustix::event::PollFlags;
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::calls;
-use super::calls::{Call, HelperCommand, IO_URING_VARIABLE, MOUNT_VARIABLE, TIMEOUT_VARIABLE};
+use super::calls::{
+    HelperCall, HelperCommand, IO_URING_VARIABLE, MOUNT_VARIABLE, TIMEOUT_VARIABLE,
+};
 use super::refusal::refuse_until;
 use crate::device::{Device, wait_for_input};
 
@@ -134,7 +136,7 @@ fn may_exit(running: &[RunningCall]) -> bool {
 }
 
 /// Starts a call on a thread of its own, because one call may wait for a request whose answer needs another.
-fn start_call(call: Call, mut answer: File, devices: Vec<Device>) -> RunningCall {
+fn start_call(call: HelperCall, mut answer: File, devices: Vec<Device>) -> RunningCall {
     let devices = Arc::new(devices);
     let running = RunningCall(Arc::downgrade(&devices));
     // If no thread can be started, the pipe `answer` is closed, and the daemon then makes the call itself.

@@ -305,13 +305,11 @@ pub enum AddressConflict {
     #[default]
     Free,
     /// That machine answered at the last probe, while the application was stopped. The next check probes again.
-    // RENAME Taken -> TakenAtLastProbe
-    Taken(ConflictingHost),
+    TakenAtLastProbe(ConflictingHost),
     /// That machine answered while the application was waiting to start. The guard does not probe again as long as it
     /// waits. The address may belong to another cluster, in which nobody answers during a failover, and a probe
     /// at that time would take it for free.
-    // RENAME Refused -> TakenWhileWaiting
-    Refused(ConflictingHost),
+    TakenWhileWaiting(ConflictingHost),
 }
 
 /// Derives the demand from the application's status, which is `None` if the cluster does not know it.
@@ -332,7 +330,7 @@ impl AddressConflict {
     fn without_asking(self, demand: AddressDemand) -> Option<Self> {
         match (self, demand) {
             (_, AddressDemand::Held) => Some(Self::Free),
-            (Self::Refused(_), AddressDemand::Wanted) => {
+            (Self::TakenWhileWaiting(_), AddressDemand::Wanted) => {
                 cov_mark::hit!(refused_address_stays_refused);
                 Some(self)
             }
@@ -355,7 +353,7 @@ impl AddressConflict {
         }
         let Some(rival) = address.find_lasting_conflict().await? else { return Ok(Self::Free) };
         let Ok(status_after) = node.other(&settings.name).await else {
-            return Ok(Self::Taken(rival));
+            return Ok(Self::TakenAtLastProbe(rival));
         };
         // `grants` counts how often the application was started on any machine.
         let grants_before = status_before.map_or(0, |status| status.grants);
@@ -364,8 +362,8 @@ impl AddressConflict {
         Ok(match demand(status_after.as_ref(), settings) {
             AddressDemand::Held => Self::Free,
             _ if has_started => Self::Free,
-            AddressDemand::Stopped => Self::Taken(rival),
-            AddressDemand::Wanted => Self::Refused(rival),
+            AddressDemand::Stopped => Self::TakenAtLastProbe(rival),
+            AddressDemand::Wanted => Self::TakenWhileWaiting(rival),
         })
     }
 
@@ -379,8 +377,8 @@ impl AddressConflict {
         *self = self.next(address, settings, node).await?;
         let (rival, advice) = match *self {
             Self::Free => return Ok(()),
-            Self::Taken(rival) => (rival, "free it, or choose another --address"),
-            Self::Refused(rival) => (
+            Self::TakenAtLastProbe(rival) => (rival, "free it, or choose another --address"),
+            Self::TakenWhileWaiting(rival) => (
                 rival,
                 "it will not take that by itself, so choose another --address, or free it and restart the guard",
             ),
@@ -434,12 +432,13 @@ mod tests {
     #[test]
     fn a_refused_address_is_not_asked_for_again_while_it_is_wanted() {
         cov_mark::check!(refused_address_stays_refused);
-        let refused = AddressConflict::Refused(ConflictingHost([1; 6]));
+        let refused = AddressConflict::TakenWhileWaiting(ConflictingHost([1; 6]));
         assert_eq!(refused.without_asking(AddressDemand::Wanted), Some(refused));
         assert_eq!(refused.without_asking(AddressDemand::Stopped), None);
         assert_eq!(refused.without_asking(AddressDemand::Held), Some(AddressConflict::Free));
         assert_eq!(
-            AddressConflict::Taken(ConflictingHost([1; 6])).without_asking(AddressDemand::Wanted),
+            AddressConflict::TakenAtLastProbe(ConflictingHost([1; 6]))
+                .without_asking(AddressDemand::Wanted),
             None
         );
     }

@@ -45,7 +45,7 @@ use super::containers::Container;
 use super::project::Project;
 use super::started::ProjectContainers;
 use crate::clock::since_boot;
-use crate::health::{Condition, ConditionQuery, STEADY_TIME, Stage, first_in_use};
+use crate::health::{Condition, ConditionQuery, STEADY_TIME, Stage, first_accepting};
 use crate::observation::{Observed, Port};
 use litefs_py_base::clock::unix_ms;
 use litefs_py_base::procfs::Stat;
@@ -80,8 +80,8 @@ impl Project {
         let mut worst = Condition::Up;
         for service in self.services() {
             // In a project that runs on every machine, an active-only service runs on just one of them.
-            let is_active_only = self.once.contains(service);
-            if is_active_only && !query.is_active {
+            let is_active_only = self.active_only_services.contains(service);
+            if is_active_only && !query.runs_once_services {
                 continue;
             }
             // A service must keep running if Docker always restarts it, or if it had ports. Any other one, such as a
@@ -161,7 +161,7 @@ impl Project {
         let filters = json!({"container": [container.id], "event": ["stop"]});
         let now_ms = unix_ms();
         container.state.status == "exited"
-            && (container.is_lasting()
+            && (container.restarts_always()
                 || self
                     .docker
                     .has_event(&filters, now_ms.saturating_sub(STOP_AGE_MAX_MS), Some(now_ms))
@@ -213,7 +213,7 @@ fn serving_condition(
 ) -> Condition {
     let service = container.service();
     // Docker's health check does not count if it failed already at the observation, or if the user's check replaces it.
-    let trusts_docker_check = !observed.unhealthy.contains(service) && !query.is_probed;
+    let trusts_docker_check = !observed.unhealthy.contains(service) && !query.has_custom_probe;
     if trusts_docker_check && container.is_unhealthy() {
         Condition::Degraded(format!("the health check of {service} fails"))
     } else if has_just_restarted(container) && !query.stage.awaits_readiness() {
@@ -233,7 +233,7 @@ fn serving_condition(
 async fn unobserved_condition(container: &Container, query: ConditionQuery) -> Condition {
     let service = container.service();
     let is_unready = is_still_starting(container, query).await;
-    if query.is_probed {
+    if query.has_custom_probe {
         Condition::Up
     } else if container.is_unhealthy() {
         Condition::Down(format!("{service} is unhealthy"))
@@ -246,7 +246,7 @@ async fn unobserved_condition(container: &Container, query: ConditionQuery) -> C
 
 /// Whether the guard waits for readiness, and the container has no accepting port or no result of its check yet.
 async fn is_still_starting(container: &Container, query: ConditionQuery) -> bool {
-    let ports = container.published();
+    let ports = container.addresses_of_published_ports();
     if !query.stage.awaits_readiness() {
         false
     } else if ports.is_empty() {
@@ -254,7 +254,7 @@ async fn is_still_starting(container: &Container, query: ConditionQuery) -> bool
     } else {
         // `first_in_use` tries to connect to each port.
         (query.stage.awaits_container_checks() && awaits_check_result(container))
-            || first_in_use(&ports).await.is_none()
+            || first_accepting(&ports).await.is_none()
     }
 }
 
@@ -269,7 +269,7 @@ fn weigh_failure(
     let Condition::Down(why) = condition else { return condition };
     // A container that Compose has not replaced or started yet still shows how the previous release has ended.
     let is_on_trial = query.stage == Stage::Trial && container.has_started_since(query.started_ms);
-    if container.is_lasting() && is_sidecar(container.service(), observed) {
+    if container.restarts_always() && is_sidecar(container.service(), observed) {
         Condition::Degraded(why)
     } else if is_on_trial && container.state.status == "exited" {
         // There is no count of restarts, because it stays exited.
@@ -301,7 +301,7 @@ fn is_sidecar(service: &str, observed: Option<&Observed>) -> bool {
 
 /// Whether the container's own health check has no result yet, and one is worth waiting for.
 fn awaits_check_result(container: &Container) -> bool {
-    container.pending_check().is_some_and(|interval| interval <= CHECK_INTERVAL_MAX)
+    container.interval_of_pending_check().is_some_and(|interval| interval <= CHECK_INTERVAL_MAX)
 }
 
 /// Whether Docker has restarted the container within the last [`STEADY_TIME`], going by the age of its main process.

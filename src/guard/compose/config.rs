@@ -355,8 +355,7 @@ impl Service {
     }
 
     /// Whether Docker restarts its containers even after they have exited with 0.
-    // RENAME is_lasting -> restarts_always
-    pub fn is_lasting(&self) -> bool {
+    pub fn restarts_always(&self) -> bool {
         matches!(self.restart.as_deref(), Some("always" | "unless-stopped"))
     }
 
@@ -382,8 +381,7 @@ impl Service {
 
     /// Whether the random host name of its present container should be given to all later ones. That is not done for a
     /// program that controls Docker, because such a program finds its own container by the host name.
-    // RENAME keeps_hostname -> should_pin_hostname
-    pub fn keeps_hostname(&self) -> bool {
+    pub fn should_pin_hostname(&self) -> bool {
         self.has_random_hostname() && self.replicas() == 1 && !self.has_docker_socket()
     }
 

@@ -247,8 +247,7 @@ impl Container {
     }
 
     /// Whether Docker restarts it even after it has exited with 0.
-    // RENAME is_lasting -> restarts_always
-    pub fn is_lasting(&self) -> bool {
+    pub fn restarts_always(&self) -> bool {
         matches!(self.host_config.restart_policy.name.as_str(), "always" | "unless-stopped")
     }
 
@@ -257,8 +256,7 @@ impl Container {
     }
 
     /// If its own health check has no result yet, the pause between two checks. Otherwise it returns `None`.
-    // RENAME pending_check -> interval_of_pending_check
-    pub fn pending_check(&self) -> Option<Duration> {
+    pub fn interval_of_pending_check(&self) -> Option<Duration> {
         if self.state.health.as_ref()?.status != "starting" {
             return None;
         }
@@ -281,8 +279,7 @@ impl Container {
     }
 
     /// The numbers that could be its ports: those that it publishes, and those in its variables and its command.
-    // RENAME named_numbers -> port_numbers_in_settings
-    pub fn named_numbers(&self) -> impl Iterator<Item = u16> {
+    pub fn port_numbers_in_settings(&self) -> impl Iterator<Item = u16> {
         let ContainerConfig { env, cmd, entrypoint, .. } = &self.config;
         // The keys of the bindings are the container's ports, such as `80/tcp`.
         let published = self.host_config.port_bindings.iter().flat_map(BTreeMap::keys);
@@ -291,8 +288,7 @@ impl Container {
     }
 
     /// Whether one of its networks has been removed. Docker then refuses to start it, even if a new one has the name.
-    // RENAME is_stranded -> has_removed_network
-    pub async fn is_stranded(&self, docker: &Docker) -> Result<bool, GuardError> {
+    pub async fn has_removed_network(&self, docker: &Docker) -> Result<bool, GuardError> {
         let attachments = self.network_settings.networks.iter().flat_map(BTreeMap::values);
         for Attachment { network_id, .. } in attachments.filter(|it| !it.network_id.is_empty()) {
             if docker.get::<Value>(&format!("/networks/{network_id}")).await?.is_none() {
@@ -304,8 +300,7 @@ impl Container {
 
     /// Its published TCP ports, at the container's own addresses, for a health check. A connection to the machine's
     /// port would prove nothing, because Docker's proxy accepts it. SSH comes last, because it logs each connection.
-    // RENAME published -> addresses_of_published_ports
-    pub fn published(&self) -> Vec<SocketAddr> {
+    pub fn addresses_of_published_ports(&self) -> Vec<SocketAddr> {
         let attachments = self.network_settings.networks.iter().flat_map(BTreeMap::values);
         let ips: Vec<IpAddr> = attachments.filter_map(|one| one.ip_address.parse().ok()).collect();
         let ports = self.host_config.port_bindings.iter().flat_map(BTreeMap::keys);

@@ -102,21 +102,20 @@ impl Image {
     }
 
     /// All that identifies this image: its id, its content hash and its digests in registries.
-    // RENAME names -> identifiers
-    fn names(&self) -> impl Iterator<Item = &String> {
+    fn identifiers(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.id).chain(&self.content).chain(self.repo_digests.iter().flatten())
     }
 
     /// Whether the two have an identifier in common. The builds of one release for two architectures count as the same,
     /// because they share a digest in the registry.
     pub fn is_same_as(&self, other: &Self) -> bool {
-        self.names().any(|name| other.names().any(|it| it == name))
+        self.identifiers().any(|name| other.identifiers().any(|it| it == name))
     }
 
     /// Whether this image was built before `other`, or has been replaced by it. The second test is needed because
     /// reproducible builds all have the same time.
     pub fn is_older_than(&self, other: &Self) -> bool {
-        let was_replaced = self.names().any(|name| other.replaced.contains(name));
+        let was_replaced = self.identifiers().any(|name| other.replaced.contains(name));
         let was_built_earlier = match (self.created_second(), other.created_second()) {
             (Some(own), Some(others)) => own < others,
             // An unknown time counts as earlier than any known one.
@@ -212,7 +211,7 @@ pub fn record(images: &Images, data: &Path) -> io::Result<()> {
                 new = Image { content: new.content, ..last };
             } else {
                 new.replaced =
-                    last.names().chain(&last.replaced).take(REPLACED_MAX).cloned().collect();
+                    last.identifiers().chain(&last.replaced).take(REPLACED_MAX).cloned().collect();
             }
         }
         all.insert(service.clone(), new);

@@ -5,11 +5,11 @@ use std::path::Path;
 use super::config::{Service, Text, Volume};
 use super::model::Model;
 use crate::gaps::is_database;
-use crate::places::{Choices, ContainerPath, belongs_to_the_machine};
+use crate::places::{Choices, ContainerPath, is_machine_specific};
 
 /// Whether a file is specific to one machine, or is a part of the operating system, such as `/etc/hosts`.
 fn is_system_file(path: &Path) -> bool {
-    belongs_to_the_machine(path)
+    is_machine_specific(path)
         || path.parent() == Some(Path::new("/etc"))
         || ["/etc/ssl", "/usr", "/bin", "/sbin", "/lib"].iter().any(|it| path.starts_with(it))
 }

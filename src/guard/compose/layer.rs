@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime};
 use super::Container;
 use crate::confinement::directory_to_choose;
 use crate::gaps::is_database;
-use crate::places::{belongs_to_the_machine, is_runtime_file};
+use crate::places::{is_machine_specific, is_runtime_file};
 use crate::survey::outermost;
 use crate::tool;
 use crate::tree::{join, walk};
@@ -93,7 +93,7 @@ impl ChangedFile {
         // Besides such names, this covers fixed paths such as `/dev` and `/tmp`, and extensions such as `.pid`.
         let looks_disposable = |path: &&Path| {
             let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
-            belongs_to_the_machine(path)
+            is_machine_specific(path)
                 || is_runtime_file(path)
                 || name.contains("cache")
                 || ["tmp", "temp", "log", "logs"].contains(&name.as_str())
@@ -181,8 +181,11 @@ impl Layer {
 
     /// Whether the container has written a file during its last start, and a new one would write it again. That start
     /// is taken to end [`START_TIME`] after the container was started, or after it was `ready` if that is later.
-    // RENAME is_of_last_start -> is_reproducible_from_last_start
-    pub fn is_of_last_start(&self, file: &ChangedFile, ready: Option<SystemTime>) -> bool {
+    pub fn is_reproducible_from_last_start(
+        &self,
+        file: &ChangedFile,
+        ready: Option<SystemTime>,
+    ) -> bool {
         let Container { created, state, .. } = &self.container;
         // The start begins where the previous run has ended. `finished_at` is that time only while the container runs.
         // Once it has stopped, it is the end of the last run, so the start of that run is taken.
@@ -195,8 +198,7 @@ impl Layer {
     }
 
     /// Like [`Self::is_of_last_start`], for the start right after the container's creation.
-    // RENAME is_of_first_start -> is_reproducible_from_first_start
-    pub fn is_of_first_start(&self, file: &ChangedFile) -> bool {
+    pub fn is_reproducible_from_first_start(&self, file: &ChangedFile) -> bool {
         let created = self.container.created.0;
         !file.is_irreplaceable()
             && file.written_at(created).is_some_and(|time| time <= created + START_TIME)
@@ -211,8 +213,8 @@ impl Layer {
     ) -> io::Result<BTreeSet<PathBuf>> {
         let is_data = |file: &&ChangedFile| {
             file.matters(decided)
-                && !self.is_of_last_start(file, Some(ready))
-                && !self.is_of_first_start(file)
+                && !self.is_reproducible_from_last_start(file, Some(ready))
+                && !self.is_reproducible_from_first_start(file)
         };
         Ok(directories_of(self.files()?.iter().filter(is_data)))
     }

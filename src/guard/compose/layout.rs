@@ -48,8 +48,7 @@ pub struct Layout {
     /// The volumes that stay: a bind mount by its source, a named volume by its name, and an anonymous one by its target.
     pub local: BTreeSet<PathBuf>,
     /// The anonymous volumes among them, by their paths in the containers.
-    // RENAME anonymous -> local_anonymous_volumes
-    pub anonymous: BTreeSet<PathBuf>,
+    pub local_anonymous_volumes: BTreeSet<PathBuf>,
     /// The mount points, inside the containers, of the volumes that the user has named with `--local`.
     pub local_targets: Vec<PathBuf>,
     /// What the user should know about the project.
@@ -67,7 +66,7 @@ impl Moved {
 impl Layout {
     /// The sources of the bind mounts that stay on each machine.
     pub(super) fn local_bind_sources(&self) -> impl Iterator<Item = &PathBuf> {
-        self.local.difference(&self.anonymous).filter(|path| path.is_absolute())
+        self.local.difference(&self.local_anonymous_volumes).filter(|path| path.is_absolute())
     }
 
     /// Whether the named volume that the Compose file declares as `key` stays on each machine.

@@ -104,8 +104,7 @@ pub(super) fn is_generated(file: &Path) -> bool {
 }
 
 /// The user's own override file, which Compose would load together with this file.
-// RENAME own_override -> users_override
-fn own_override(file: &Path) -> Option<PathBuf> {
+fn users_override(file: &Path) -> Option<PathBuf> {
     if !has_default_name(file) {
         return None;
     }
@@ -126,7 +125,7 @@ fn listed_files(file: &Path) -> Option<Vec<PathBuf>> {
 /// The path beside a Compose file at which a link makes the user's own `docker compose` commands load the guard's
 /// override. Returns `None` if Compose would not load it, or if the user has an override file.
 pub fn override_link(file: &Path) -> Option<PathBuf> {
-    let is_free = has_default_name(file) && file.is_file() && own_override(file).is_none();
+    let is_free = has_default_name(file) && file.is_file() && users_override(file).is_none();
     is_free.then(|| file.with_file_name(OVERRIDE_NAMES[1]))
 }
 
@@ -172,7 +171,7 @@ impl Model {
         if let [only] = &files[..] {
             match listed_files(only).filter(|listed| listed.first() == Some(only)) {
                 Some(listed) => files = listed,
-                None => files.extend(own_override(only)),
+                None => files.extend(users_override(only)),
             }
         }
         Ok(files)
@@ -219,8 +218,7 @@ impl Model {
 
     /// The published TCP port that most likely has a web page. It prefers the container port 80, and takes the ports
     /// below 1024 other than 80 and 443 last. Ports on localhost do not count.
-    // RENAME port -> likely_web_port
-    pub fn port(&self) -> Option<u16> {
+    pub fn likely_web_port(&self) -> Option<u16> {
         let all = self.config.services.values().flat_map(|service| &service.ports);
         let public = all.filter(|one| {
             one.protocol == Protocol::Tcp && !one.host_ip.is_some_and(|ip| ip.is_loopback())

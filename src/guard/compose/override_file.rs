@@ -33,7 +33,11 @@ impl Project {
     /// stay, so Docker restarts a container that crashes, as long as the permit exists.
     pub(super) fn add_permit_and_cgroup(&mut self, model: &Model, settings: &Settings) {
         for name in model.config.services.keys() {
-            let file = if self.once.contains(name) { ACTIVE_ONLY_PERMIT_FILE } else { PERMIT_FILE };
+            let file = if self.active_only_services.contains(name) {
+                ACTIVE_ONLY_PERMIT_FILE
+            } else {
+                PERMIT_FILE
+            };
             let permit =
                 Volume::strict_bind(&self.guard_directory.join(file), Text::new(PERMIT_TARGET));
             let service = self.override_file.services.entry(name.clone()).or_default();

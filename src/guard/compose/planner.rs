@@ -28,7 +28,7 @@ use super::model::Model;
 use super::service_checks::{check_confinable, service_notes};
 use crate::error::GuardError;
 use crate::gaps::is_database;
-use crate::places::{Choices, Place, belongs_to_the_machine, normalize, refuse_undecided};
+use crate::places::{Choices, Place, is_machine_specific, normalize, refuse_undecided};
 
 /// What becomes of one volume.
 enum Decision {
@@ -178,7 +178,7 @@ impl Planner<'_> {
         let needs_choice = may_hold_data
             && !source.starts_with(self.model.directory())
             && is_directory_or_missing(source)
-            && !belongs_to_the_machine(source);
+            && !is_machine_specific(source);
         Ok(if needs_choice { Decision::Undecided } else { Decision::Stay })
     }
 
@@ -195,7 +195,7 @@ impl Planner<'_> {
             Decision::Move => {
                 let mut place = self.choices.place_of(&source);
                 if let Some(relative) = path_in_project {
-                    place.directory =
+                    place.path_on_mount =
                         Path::new(PROJECT_DIRECTORY).join(relative).components().collect();
                     if place.is_file {
                         self.layout.notes.push(format!(
@@ -263,7 +263,7 @@ impl Planner<'_> {
         match self.decide_named_volume(key, &volume, entry)? {
             Decision::Move => {
                 let place = Place {
-                    original: volume.bound_directory(),
+                    usual_path: volume.bound_directory(),
                     ..Place::new(format!("the volume {key}"), Path::new("volumes").join(key))
                 };
                 let name = volume.name.unwrap_or_else(|| key.to_owned());
@@ -287,7 +287,7 @@ impl Planner<'_> {
     ) -> Result<(), GuardError> {
         let target = normalize(&entry.target.path());
         if self.choices.is_local(&target) {
-            self.layout.anonymous.insert(target.clone());
+            self.layout.local_anonymous_volumes.insert(target.clone());
             self.keep_local(&entry, target);
             return Ok(());
         }
@@ -314,7 +314,7 @@ impl Planner<'_> {
             let volume = Path::new("volumes").join(choice);
             self.layout.moved.iter().any(|one| match &one.origin {
                 Origin::Directory(source) => source.starts_with(choice),
-                _ => one.place.directory == volume,
+                _ => one.place.path_on_mount == volume,
             })
         };
         let is_unknown = |name: &&PathBuf| name.is_relative() && !self.layout.local.contains(*name);

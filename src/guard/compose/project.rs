@@ -73,8 +73,7 @@ pub struct Project {
     pub(super) long_running: Vec<String>,
     /// The active-only services, which `--once` names.
     #[serde(default, rename = "once")]
-    // RENAME once -> active_only_services
-    pub(crate) once: Vec<String>,
+    pub(crate) active_only_services: Vec<String>,
     /// If the project runs on every machine, the ports inside each service's container to which the guard forwards
     /// clients.
     #[serde(skip)]
@@ -105,7 +104,7 @@ impl Project {
             model.config.check_keys()?;
         }
         // A path inside a container that the user has given to `--replicate` becomes an anonymous volume.
-        add_chosen_volumes(&mut model, &settings.choices);
+        add_chosen_volumes(&mut model, &settings.path_choices);
 
         // Decide which volumes move to the mount, including those that only the images declare.
         let services = &model.config.services;
@@ -115,9 +114,10 @@ impl Project {
         let inspected = images::find_all(&docker, &image_names).await?;
         let image_volumes =
             inspected.iter().map(|(name, image)| (name.clone(), image.volumes())).collect();
-        let mut layout = Layout::plan(&model, &image_volumes, &settings.choices, &settings.mount)?;
+        let mut layout =
+            Layout::plan(&model, &image_volumes, &settings.path_choices, &settings.mount)?;
 
-        let long_running = services.iter().filter(|(_, service)| service.is_lasting());
+        let long_running = services.iter().filter(|(_, service)| service.restarts_always());
         let mut project = Self {
             docker,
             name: model.config.name.clone(),
@@ -128,10 +128,10 @@ impl Project {
             cgroup,
             images: image_names,
             long_running: long_running.map(|(name, _)| name.clone()).collect(),
-            once: settings.once.clone(),
+            active_only_services: settings.once.clone(),
             client_ports: client_ports(&model, settings),
             stop_timeout: model.stop_timeout(),
-            override_file: layout.override_file(|place| settings.data().join(&place.directory)),
+            override_file: layout.override_file(|place| settings.data().join(&place.path_on_mount)),
         };
         project.check_active_only_services(&model)?;
         if let Some(command) = &settings.release_command {
@@ -158,23 +158,31 @@ impl Project {
     /// Fails unless the machines that are not active can do without the active-only services.
     fn check_active_only_services(&self, model: &Model) -> Result<(), GuardError> {
         let refuse = |why| Err(GuardError::Usage(why));
-        if let Some(unknown) = self.once.iter().find(|name| !self.images.contains_key(*name)) {
+        if let Some(unknown) =
+            self.active_only_services.iter().find(|name| !self.images.contains_key(*name))
+        {
             return refuse(format!("--once {unknown}: the services are {}", list(self.services())));
         }
-        if let Some(name) = self.once.iter().find(|name| self.client_ports.contains_key(*name)) {
+        if let Some(name) =
+            self.active_only_services.iter().find(|name| self.client_ports.contains_key(*name))
+        {
             return refuse(format!(
                 "--to leads to {name}, so that has to run on every machine, and not --once"
             ));
         }
-        if !self.once.is_empty() && self.services().all(|name| self.once.contains(name)) {
+        if !self.active_only_services.is_empty()
+            && self.services().all(|name| self.active_only_services.contains(name))
+        {
             return refuse(
                 "--once names all services; leave out --every-machine instead".to_owned(),
             );
         }
         for (name, service) in
-            model.config.services.iter().filter(|(it, _)| !self.once.contains(it))
+            model.config.services.iter().filter(|(it, _)| !self.active_only_services.contains(it))
         {
-            if let Some(needed) = service.depends_on.keys().find(|it| self.once.contains(it)) {
+            if let Some(needed) =
+                service.depends_on.keys().find(|it| self.active_only_services.contains(it))
+            {
                 return refuse(format!(
                     "{name} runs on every machine, so it cannot depend on {needed}, which --once keeps on one"
                 ));
@@ -221,15 +229,13 @@ impl Project {
 
     /// Whether the guard has created this container, and not the user. Compose labels a container with the files that
     /// it was created from, so the first of those is compared.
-    // RENAME has_made -> is_created_by_guard
-    pub(super) fn has_made(&self, container: &Container) -> bool {
+    pub(super) fn is_created_by_guard(&self, container: &Container) -> bool {
         container.listed_paths("project.config_files").next()
             == self.files.first().map(PathBuf::as_path)
     }
 
     /// Lets containers start, by opening the control group and creating the permit. This call blocks.
-    // RENAME open -> allow_starts
-    pub fn open(&self) -> io::Result<()> {
+    pub fn allow_starts(&self) -> io::Result<()> {
         self.cgroup.open()?;
         fs::write(self.guard_directory.join(PERMIT_FILE), "")
     }
@@ -281,7 +287,7 @@ impl Project {
     pub async fn remove_stranded(&self) -> Result<(), GuardError> {
         let ProjectContainers(all) = self.all_containers().await?;
         for container in all.iter().filter(|one| one.is_guarded() && !one.is_running()) {
-            if container.is_stranded(&self.docker).await? {
+            if container.has_removed_network(&self.docker).await? {
                 tracing::info!(
                     "removing the container {}, whose network is gone",
                     container.name()

@@ -68,9 +68,9 @@ async fn find_replacements(
     let ProjectContainers(mut replacements) =
         ProjectContainers::find(&project.docker, &project.name).await?;
     replacements.retain(|container| {
-        pinned
-            .get(container.service())
-            .is_some_and(|image| image.id != container.image || !project.has_made(container))
+        pinned.get(container.service()).is_some_and(|image| {
+            image.id != container.image || !project.is_created_by_guard(container)
+        })
     });
     // Exited containers do not count: the user's stopped originals remain until the guard's own containers replace them.
     replacements.retain(|container| container.state.status != "exited");

@@ -22,7 +22,7 @@ use super::model::Model;
 use crate::error::GuardError;
 use crate::needs::Need;
 use crate::observation::FileId;
-use crate::places::{belongs_to_the_machine, has_files};
+use crate::places::{has_files, is_machine_specific};
 use litefs_py_mesh::http::percent_encode_path;
 
 /// The paths that the containers get from each machine's own disk: the sources of unreplicated bind mounts, and the
@@ -37,7 +37,7 @@ fn paths_outside_project(
     layout
         .local_bind_sources()
         // The system's places for devices, temporary files, logs and caches differ on each machine anyway.
-        .filter(|path| !belongs_to_the_machine(path))
+        .filter(|path| !is_machine_specific(path))
         .cloned()
         .chain(model.config.files())
         .filter(is_outside)

@@ -68,8 +68,11 @@ fn comparable_settings(container: &Container) -> BTreeMap<String, String> {
 
 /// Describes the first setting in which a container differs from what Compose would make of the service now. Returns
 /// `None` if there is none. [`Text::plain`] removes Compose's escaping of `$` from a value of the files.
-// RENAME first_difference -> first_difference_from_files
-fn first_difference(container: &Container, service: &Service, image: &Image) -> Option<String> {
+fn first_difference_from_files(
+    container: &Container,
+    service: &Service,
+    image: &Image,
+) -> Option<String> {
     let actual = &container.config;
 
     // The variables should be the image's defaults, overridden by the service's. One without a value is unset.
@@ -160,7 +163,7 @@ impl ProjectContainers {
         let ports = self.running().zip(self.processes()).map(|(container, pids)| {
             listening_ports(
                 &pids,
-                &container.named_numbers().chain(known.iter().copied()).collect(),
+                &container.port_numbers_in_settings().chain(known.iter().copied()).collect(),
             )
         });
         self.running().map(|container| container.service().to_owned()).zip(ports).collect()
@@ -168,8 +171,7 @@ impl ProjectContainers {
 
     /// Fails unless the running containers have the settings that the `model` describes, and use the very directories
     /// and volumes that the `layout` would replicate.
-    // RENAME check -> check_matches_files
-    pub async fn check(
+    pub async fn check_matches_files(
         &self,
         docker: &Docker,
         model: &Model,
@@ -199,7 +201,7 @@ impl ProjectContainers {
             {
                 format!("with other data than {}", volume.place.label)
             } else if let Some(image) = Image::find(docker, &container.image).await?
-                && let Some(setting) = first_difference(container, service, &image)
+                && let Some(setting) = first_difference_from_files(container, service, &image)
             {
                 format!("with another value for {setting} of {name} than its files give")
             } else {
@@ -214,8 +216,7 @@ impl ProjectContainers {
 
     /// Describes the first setting of a running container that its successor does not have. `hostnames` has the host
     /// name that each service has to keep.
-    // RENAME first_change -> first_difference_from_successor
-    pub fn first_change(
+    pub fn first_difference_from_successor(
         &self,
         successors: &Self,
         hostnames: &BTreeMap<String, String>,
@@ -255,7 +256,7 @@ impl ProjectContainers {
             let overrides = file.services.entry(name.clone()).or_default();
             overrides.image = replaced_images.contains(name).then(|| container.image.clone());
             overrides.hostname =
-                service.keeps_hostname().then(|| container.config.hostname.clone());
+                service.should_pin_hostname().then(|| container.config.hostname.clone());
             // Each anonymous volume becomes an external one, under the name that Docker has given it.
             for moved in layout.moved.iter().filter(|moved| moved.service == *name) {
                 let Origin::Anonymous { target, .. } = &moved.origin else { continue };

@@ -39,7 +39,7 @@ fn plan(model: &Model, replicate: &[&str], local: &[&str]) -> Result<Layout, Gua
 }
 
 fn directories(layout: &Layout) -> Vec<String> {
-    layout.places().iter().map(|place| place.directory.display().to_string()).collect()
+    layout.places().iter().map(|place| place.path_on_mount.display().to_string()).collect()
 }
 
 /// These names are what users have stored.
@@ -69,7 +69,7 @@ fn the_override_keeps_options_and_dollar_signs() {
     inner["read_only"] = true.into();
     let volumes = json!([bind("/project/a$$b", "/data"), inner, volume("cache", "/declared")]);
     let layout = plan(&model(json!({"volumes": volumes}), json!({"cache": {}})), &[], &[]).unwrap();
-    let file = layout.override_file(|place| Path::new("/litefs/x").join(&place.directory));
+    let file = layout.override_file(|place| Path::new("/litefs/x").join(&place.path_on_mount));
     let file = serde_json::to_value(file).unwrap();
     let entries = &file["services"]["web"]["volumes"];
     assert_eq!(entries[0]["source"], "/litefs/x/project/a$$b");
@@ -116,7 +116,7 @@ fn the_link_leads_to_the_web_port() {
     let port = |published: &str, target: u16, protocol: &str| json!({"published": published, "target": target, "protocol": protocol});
     let ports =
         json!([port("222", 22, "tcp"), port("7359", 7359, "udp"), port("3001", 3000, "tcp")]);
-    assert_eq!(model(json!({"ports": ports}), Value::Null).port(), Some(3001));
+    assert_eq!(model(json!({"ports": ports}), Value::Null).likely_web_port(), Some(3001));
 }
 
 #[test]

@@ -81,9 +81,8 @@ impl Project {
     /// Restarts the containers outside the project that mount one of the places and are always restarted anyway, such
     /// as that of a backup. A container keeps seeing what was at a path when it started, so it would miss the data that
     /// the guard has mounted there since.
-    // RENAME restart_readers -> restart_neighbours_that_mount
-    pub async fn restart_readers(&self, places: &[Place]) -> Result<(), GuardError> {
-        for reader in self.neighbours().await?.iter().filter(|one| one.is_lasting()) {
+    pub async fn restart_neighbours_that_mount(&self, places: &[Place]) -> Result<(), GuardError> {
+        for reader in self.neighbours().await?.iter().filter(|one| one.restarts_always()) {
             if reader
                 .mounts
                 .iter()
@@ -107,5 +106,5 @@ impl Project {
 /// Whether a container's mount is a place, or lies in it.
 pub fn is_mount_of_place(mount: &Mount, place: &Place) -> bool {
     let is_its_volume = mount.name.is_some() && mount.name == place.volume;
-    is_its_volume || place.original.as_ref().is_some_and(|path| mount.source.starts_with(path))
+    is_its_volume || place.usual_path.as_ref().is_some_and(|path| mount.source.starts_with(path))
 }

@@ -48,12 +48,12 @@ impl Project {
                     if let Ok(relative) = source.strip_prefix(running_directory) {
                         let usual_path = crate::tree::join(usual_directory, relative);
                         // The choices name single files by their usual paths, so only now can the place be found among them.
-                        place.is_file |= settings.choices.files.contains(&usual_path);
-                        place.original = Some(usual_path);
+                        place.is_file |= settings.path_choices.files.contains(&usual_path);
+                        place.usual_path = Some(usual_path);
                     }
                 }
                 // The Compose file binds this volume to a directory, which is its usual path.
-                Origin::Volume(_) if place.original.is_some() => {}
+                Origin::Volume(_) if place.usual_path.is_some() => {}
                 Origin::Volume(name) => {
                     place.volume = Some(name.clone());
                     self.locate_volume(name, place).await?;
@@ -83,10 +83,10 @@ impl Project {
         match (options.get("o"), options.get("device")) {
             // The volume is only another name for the directory `device`.
             (Some(flags), Some(device)) if flags.split(',').any(|flag| flag == "bind") => {
-                place.original = Some(device.into());
+                place.usual_path = Some(device.into());
                 place.volume = None;
             }
-            (None, _) if found.driver == "local" => place.original = Some(found.mountpoint),
+            (None, _) if found.driver == "local" => place.usual_path = Some(found.mountpoint),
             _ => {
                 return Err(GuardError::Input(format!(
                     "cannot replicate {}, because its files are not on this machine's disk; give --local",
@@ -101,7 +101,7 @@ impl Project {
     /// can then take that path over. Otherwise Docker would create a new, empty volume for any container that names it.
     pub async fn create_volume(&self, place: &mut Place) -> Result<(), GuardError> {
         let Some(name) = place.volume.clone() else { return Ok(()) };
-        let key = place.directory.file_name().unwrap_or_default().to_string_lossy();
+        let key = place.path_on_mount.file_name().unwrap_or_default().to_string_lossy();
         let labels =
             json!({"com.docker.compose.project": self.name, "com.docker.compose.volume": key});
         self.docker.post("/volumes/create", &json!({"Name": name, "Labels": labels})).await?;

@@ -31,7 +31,7 @@ use super::settings::{Settings, Workload};
 
 pub use self::landlock::Launch;
 pub(crate) use self::landlock::{RuleTargets, confine_thread};
-pub(crate) use kernel::IGNORED_ANCESTOR;
+pub(crate) use kernel::UNREPORTED_PROCESS_NAME;
 pub use mail::mailboxes_of;
 pub(crate) use refusals::Refusals;
 
@@ -155,11 +155,11 @@ impl Confinement {
     /// The confinement of systemd units, on which that of a command builds too. `places` are the application's replicated
     /// directories, and `user` is the one that the main service runs as. This call blocks.
     pub fn for_units(settings: &Settings, places: &[Place], user: Option<&User>) -> Self {
-        if settings.choices.is_local(Path::new("/")) {
+        if settings.path_choices.is_local(Path::new("/")) {
             return Self::Unwanted;
         }
         // Each place is bind-mounted at its usual path, such as `/var/lib/gitea`, and the application writes there.
-        let bind_targets = places.iter().filter_map(|place| place.original.clone());
+        let bind_targets = places.iter().filter_map(|place| place.usual_path.clone());
         let temporary_files_and_logs = DIRECTORIES_OF_THE_MACHINE.iter().map(PathBuf::from);
         let service_name = match &settings.workload {
             Workload::Units { units, .. } => units.main.stem(),
@@ -172,7 +172,7 @@ impl Confinement {
             settings.mode.adopted().into_iter().flat_map(|observed| observed.watched.clone());
         Self::To(Writable {
             replicated: bind_targets.chain([settings.data()]).collect(),
-            local: settings.choices.local.clone(),
+            local: settings.path_choices.local.clone(),
             common: temporary_files_and_logs
                 .chain([settings.mount.clone()])
                 .chain(user.and_then(User::cache))
@@ -203,22 +203,19 @@ impl Confinement {
 
     /// A note for the user if the application is confined, but this machine cannot run the BPF program that finds out
     /// which writes are refused.
-    // RENAME note -> note_if_refusals_unreported
-    pub fn note(&self) -> Option<String> {
+    pub fn note_if_refusals_unreported(&self) -> Option<String> {
         self.writable()?;
         let why = kernel::check().err()?;
-        Some(Self::unwatched_note(&why))
+        Some(Self::unreported_refusals_note(&why))
     }
 
     /// The note that litefs-py cannot name the paths of refused writes, for the reason `why`.
-    // RENAME unwatched_note -> unreported_refusals_note
-    pub(crate) fn unwatched_note(why: &std::io::Error) -> String {
+    pub(crate) fn unreported_refusals_note(why: &std::io::Error) -> String {
         format!("only its own errors will name a write that is refused, because {why}")
     }
 
     /// A warning for the user if the application can write anywhere, although nobody has asked for that.
-    // RENAME gap -> warning_if_unconfined
-    pub fn gap(&self) -> Option<String> {
+    pub fn warning_if_unconfined(&self) -> Option<String> {
         matches!(self, Self::Unavailable).then(|| {
             "nothing keeps it from writing outside its directory, because this kernel lacks Landlock; \
              use Linux 5.19 or later with Landlock, or accept that with --local /"

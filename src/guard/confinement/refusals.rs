@@ -153,7 +153,7 @@ impl Classifier {
         let unit = units.all().find(|unit| unit.has_control_group(&write.control_group))?;
         let refused = RefusedWrite::from_failed(write, &self.writable)?;
         // The unit's own settings, such as `ProtectSystem=`, may forbid the write too.
-        if unit.closes_by_itself(&refused.path) { None } else { Some(refused) }
+        if unit.forbids_writing_to(&refused.path) { None } else { Some(refused) }
     }
 }
 

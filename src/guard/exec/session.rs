@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::process_context::ProcessContext;
 use super::{ExecRequest, Frame, PIECE_BYTES};
 use crate::clock::CHECK_INTERVAL;
-use crate::confinement::{IGNORED_ANCESTOR, confine_thread};
+use crate::confinement::{UNREPORTED_PROCESS_NAME, confine_thread};
 use crate::error::GuardError;
 use crate::processes::signal_marked;
 use crate::running::{RunningInstance, container_of};
@@ -194,7 +194,7 @@ pub async fn run(running: &RunningInstance) -> io::Result<()> {
     let _ignored = Signals::new()?;
     // litefs-py reports the writes that an application is refused, except for the descendants of a process with this name.
     // The command's refused writes say nothing about the application, and its user sees the errors anyway.
-    rustix::thread::set_name(IGNORED_ANCESTOR)?;
+    rustix::thread::set_name(UNREPORTED_PROCESS_NAME)?;
     let connection =
         std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     connection.set_nonblocking(true)?;

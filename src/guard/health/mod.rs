@@ -15,13 +15,12 @@ use std::time::Duration;
 
 use crate::observation::{Port, list};
 
-pub use probe::{Check, Probe, ProbeSources, first_in_use, proxy_header};
+pub use probe::{Check, Probe, ProbeSources, first_accepting, proxy_header};
 pub use url::{BadUrl, HealthUrl};
 
 /// The settings of the health check, from the `--health` options.
 #[derive(Debug, Clone)]
-// RENAME Health -> HealthSettings
-pub struct Health {
+pub struct HealthSettings {
     pub probe: Probe,
     /// The pause between two checks.
     pub interval: Duration,
@@ -63,14 +62,12 @@ pub struct ConditionQuery {
     pub stage: Stage,
     /// The user has given a URL or a command as the probe. That probe then decides whether the instance is down, and
     /// missing ports do not.
-    // RENAME is_probed -> has_custom_probe
-    pub is_probed: bool,
+    pub has_custom_probe: bool,
     /// The Unix time at which the instance was started.
     pub started_ms: u64,
     /// The services of `--once` have been started here, and have to be checked too. Those run on a single machine, while
     /// the rest of the application runs on all.
-    // RENAME is_active -> runs_once_services
-    pub is_active: bool,
+    pub runs_once_services: bool,
 }
 
 /// Where an instance is in its life.
@@ -123,7 +120,7 @@ impl Condition {
         let why = format!("{name} does not listen on {}", list(&missing));
         if missing.is_empty() {
             Self::Up
-        } else if listening.is_empty() && !query.is_probed {
+        } else if listening.is_empty() && !query.has_custom_probe {
             Self::Down(why)
         } else {
             Self::Degraded(why)

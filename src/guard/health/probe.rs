@@ -13,7 +13,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
-use super::{Health, HealthUrl};
+use super::{HealthSettings, HealthUrl};
 use litefs_py_mesh::unverified_tls;
 
 /// How long [`first_accepting`] waits for each address.
@@ -45,8 +45,7 @@ pub fn proxy_header(client: SocketAddr, server: SocketAddr) -> String {
 }
 
 /// The first of these addresses on which something listens.
-// RENAME first_in_use -> first_accepting
-pub async fn first_in_use(addresses: &[SocketAddr]) -> Option<SocketAddr> {
+pub async fn first_accepting(addresses: &[SocketAddr]) -> Option<SocketAddr> {
     for address in addresses {
         if let Ok(Ok(_)) =
             tokio::time::timeout(PORT_CHECK_TIMEOUT, TcpStream::connect(address)).await
@@ -80,7 +79,7 @@ pub type ProbeSources = tokio::sync::watch::Sender<Vec<SocketAddr>>;
 pub struct Check<'a> {
     /// Collects the source address of the check's connection, if the caller needs that.
     pub sources: Option<&'a ProbeSources>,
-    pub health: &'a Health,
+    pub health: &'a HealthSettings,
     /// The addresses on which the application listens (`--to`).
     pub app_addresses: &'a [SocketAddr],
     /// Connections to `app_addresses` begin with a header of the PROXY protocol.

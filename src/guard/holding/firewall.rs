@@ -88,8 +88,7 @@ fn remove_tables(application: &str, families: &[&str]) {
 }
 
 /// Removes the tables that a killed guard may have left. This call blocks.
-// RENAME remove -> remove_leftover_tables
-pub fn remove(application: &str) {
+pub fn remove_leftover_tables(application: &str) {
     if obstacle().is_some() {
         return;
     }
@@ -239,10 +238,9 @@ impl Firewall {
     }
 
     /// Returns when a service is about to start. The service then waits for the next [`Self::update_rules`].
-    // RENAME until_start -> accept_waiting_start
-    pub async fn until_start(&mut self) {
+    pub async fn accept_waiting_start(&mut self) {
         match &mut self.waiting_starts {
-            Some(starts) => starts.next().await,
+            Some(starts) => starts.accept_one().await,
             None => std::future::pending().await,
         }
     }
@@ -263,8 +261,7 @@ impl Firewall {
     }
 
     /// Lets the answers to the application's own connections pass from now on.
-    // RENAME admit_answers -> allow_outbound
-    pub async fn admit_answers(&mut self) {
+    pub async fn allow_outbound(&mut self) {
         self.hold = Hold::Clients;
         self.waiting_starts = None;
         self.update_rules().await;
@@ -334,8 +331,7 @@ impl WaitingStarts {
     }
 
     /// Accepts the connection of one more service that wants to start, and keeps it open so that the service waits.
-    // RENAME next -> accept_one
-    pub async fn next(&mut self) {
+    pub async fn accept_one(&mut self) {
         match self.listener.accept().await {
             Ok((start, _)) => self.waiting.push(start),
             // The connection stays in the queue for the next call.

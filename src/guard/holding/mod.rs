@@ -48,7 +48,7 @@ use super::payload::Payload;
 use super::settings::Settings;
 use firewall::Firewall;
 
-pub use firewall::{Hold, await_firewall, remove as remove_firewall};
+pub use firewall::{Hold, await_firewall, remove_leftover_tables as remove_firewall};
 pub use unix_sockets::{outside_socket, shared_socket};
 
 /// How often the firewall is adapted to the processes and containers of an application that is on trial.
@@ -64,7 +64,7 @@ fn ports_on_machine(settings: &Settings, payload: &Payload) -> BTreeSet<Port> {
         .collect();
     let observed = payload.mode.observation();
     // Only a Compose project has a `plan`, with its parsed files.
-    let Some((model, _)) = payload.plan.as_deref() else {
+    let Some((model, _)) = payload.compose_layout.as_deref() else {
         // A clone, which is a copy of an application for tests, listens in a network of its own. On the machine, the
         // observed ports belong to its original.
         let is_clone = payload.mode.origin().is_some();
@@ -89,8 +89,11 @@ pub fn obstacle(
     payload: &Payload,
     observed: Option<&Observed>,
 ) -> Option<&'static str> {
-    let mut services =
-        payload.plan.as_deref().into_iter().flat_map(|(model, _)| model.config.services.values());
+    let mut services = payload
+        .compose_layout
+        .as_deref()
+        .into_iter()
+        .flat_map(|(model, _)| model.config.services.values());
     // An application without a port may get its work in some way that no firewall covers.
     let has_ports = settings.address.is_some()
         || matches!(settings.health.probe, Probe::Url(_))
@@ -108,7 +111,7 @@ fn obstacle_to_closing(settings: &Settings, payload: &Payload) -> Option<&'stati
     if let Some(why) = firewall::obstacle() {
         return Some(why);
     }
-    let (model, _) = payload.plan.as_deref()?;
+    let (model, _) = payload.compose_layout.as_deref()?;
     networks::obstacle(&model.config)
 }
 
@@ -162,7 +165,8 @@ impl ClosedPorts {
         match &mut self.mechanism {
             Mechanism::Firewall(firewall) => {
                 // Either end of the wait means the same.
-                let _ = tokio::time::timeout(UPDATE_INTERVAL, firewall.until_start()).await;
+                let _ =
+                    tokio::time::timeout(UPDATE_INTERVAL, firewall.accept_waiting_start()).await;
             }
             Mechanism::Detector(_) => tokio::time::sleep(UPDATE_INTERVAL).await,
         }
@@ -197,10 +201,9 @@ impl ClosedPorts {
     }
 
     /// Lets the application's own connections through. Call it only when the log says that the release is exposed.
-    // RENAME admit_answers -> allow_outbound
-    pub async fn admit_answers(&mut self) {
+    pub async fn allow_outbound(&mut self) {
         if let Mechanism::Firewall(firewall) = &mut self.mechanism {
-            firewall.admit_answers().await;
+            firewall.allow_outbound().await;
         }
     }
 

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::{Inspector, UndoneChange};
 use crate::compose::frozen;
 use crate::compose::images;
-use crate::health::first_in_use;
+use crate::health::first_accepting;
 use crate::heartbeat::{Heartbeat, one_line};
 use crate::left_behind::LeftBehind;
 use crate::payload::Payload;
@@ -61,7 +61,7 @@ impl GapSearch {
     ) -> Vec<String> {
         let heartbeat = inspector.heartbeat;
         // This kernel may be unable to keep the application from writing outside the mount.
-        let mut gaps = Vec::from_iter(inspector.payload.confinement.gap());
+        let mut gaps = Vec::from_iter(inspector.payload.confinement.warning_if_unconfined());
         gaps.extend(undone_change_gap(heartbeat, undone));
         let payload = Arc::clone(inspector.payload);
         gaps.extend(
@@ -145,7 +145,7 @@ fn undone_change_gap(heartbeat: &Heartbeat, undone: &mut Option<UndoneChange>) -
 /// Describes a port that has kept answering after the instance was killed. Once it is closed, it is forgotten.
 async fn surviving_port_gap(heartbeat: &Heartbeat) -> Option<String> {
     let survivor = *heartbeat.surviving_port.borrow();
-    if let Some(port) = first_in_use(survivor.as_slice()).await {
+    if let Some(port) = first_accepting(survivor.as_slice()).await {
         return Some(format!(
             "{port} still answers after the application was killed; stop what listens there"
         ));

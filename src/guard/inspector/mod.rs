@@ -27,7 +27,7 @@ use crate::address::FloatingAddress;
 use crate::heartbeat::{Heartbeat, one_line};
 use crate::payload::Payload;
 use crate::settings::Settings;
-use litefs_py_base::applications::GAPS_MAX;
+use litefs_py_base::applications::REPORTED_TEXTS_MAX;
 use litefs_py_mesh::client_source::DroppedClients;
 
 pub use start_check::check_start;
@@ -96,7 +96,8 @@ impl<'a> Inspector<'a> {
 
     /// Puts the gaps into the guard's report, and logs those that are new.
     fn report_gaps(&self, gaps: Vec<String>) {
-        let gaps: Vec<_> = gaps.into_iter().take(GAPS_MAX).map(|gap| one_line(&gap)).collect();
+        let gaps: Vec<_> =
+            gaps.into_iter().take(REPORTED_TEXTS_MAX).map(|gap| one_line(&gap)).collect();
         self.heartbeat.report.send_if_modified(|report| {
             for gap in gaps.iter().filter(|gap| !report.gaps.contains(gap)) {
                 tracing::warn!("the application is not protected: {gap}");

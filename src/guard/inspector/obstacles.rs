@@ -105,7 +105,7 @@ impl ObstacleSearch {
         } else {
             let mut port_needs = all_needs(inspector.settings, inspector.payload);
             port_needs.retain(needs::Need::is_used_by_instance);
-            needs::check(port_needs, None).await
+            needs::ensure_met(port_needs, None).await
         };
         // The result does not count if an instance has begun meanwhile, which may have had the ports.
         if inspector.heartbeat.report.borrow().instance != *instance {
@@ -138,7 +138,7 @@ async fn check_software(
 async fn stop_unguarded_containers(payload: &Payload) -> Result<Option<UndoneChange>, GuardError> {
     let Some(project) = payload.project() else { return Ok(None) };
     // If `app add` has taken the project over, this machine's old data is set aside, and no container can write to it.
-    let is_old_data_set_aside = payload.installation.is_some();
+    let is_old_data_set_aside = payload.takeover_directory.is_some();
     let stopped = project.retire_unguarded(RetireScope::Running, is_old_data_set_aside).await?;
     if stopped.is_empty() {
         return Ok(None);

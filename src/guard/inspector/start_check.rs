@@ -10,7 +10,7 @@ use crate::{app_version, needs, programs};
 
 /// What the application needs of a machine, by its Compose files and by what `app add` has seen of it.
 pub(super) fn all_needs(settings: &Settings, payload: &Payload) -> Vec<needs::Need> {
-    let mut all = payload.needs_of_files(settings);
+    let mut all = payload.needs_of_compose_files(settings);
     needs::merge(&mut all, payload.mode.observation().map_or(&[], |observed| &observed.needs));
     all
 }
@@ -33,7 +33,7 @@ pub async fn check_start(
     // The needs for free ports are left out, because a running instance has those ports itself.
     let mut lasting_needs = all_needs(settings, payload);
     lasting_needs.retain(|need| !need.is_used_by_instance());
-    needs::check(lasting_needs, payload.docker()).await?;
+    needs::ensure_met(lasting_needs, payload.docker()).await?;
 
     // Compare the value of `--app-version`, the programs that no package owns, and the images with their records.
     let settings_for_thread = settings.clone();

@@ -47,8 +47,7 @@ pub(crate) use sealed::SealedTree;
 
 /// The part of an application's stored description that makes it a clone.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-// RENAME Origin -> CloneSpec
-pub struct Origin {
+pub struct CloneSpec {
     /// The name of the original.
     pub name: String,
     /// The original's directory, relative to the mount.

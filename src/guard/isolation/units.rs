@@ -17,7 +17,7 @@ use super::view::{BindMount, View};
 use crate::accounts::User;
 use crate::error::GuardError;
 use crate::settings::{Settings, Workload};
-use crate::systemd::{Unit, systemctl, word, words, write_unit_file};
+use crate::systemd::{Unit, quote_unit_setting, split_unit_list, systemctl, write_unit_file};
 
 /// The directory of the generated units, which is emptied at a reboot.
 const UNITS: &str = "/run/systemd/system";
@@ -81,7 +81,7 @@ fn sealed_bind(entry: &str, tree: &SealedTree) -> String {
     let target = parts.next().unwrap_or(source);
     let options = parts.next().map_or_default(|options| format!(":{options}"));
     // Quoting doubles each `%`. That is undone, so that specifiers such as `%i` work.
-    let quoted = |path: &Path| word(path).replace("%%", "%");
+    let quoted = |path: &Path| quote_unit_setting(path).replace("%%", "%");
     format!(
         "{minus}{}:{}{options}",
         quoted(&tree.source_for(source.as_ref())),
@@ -122,7 +122,8 @@ fn setting_for_clone(key: &str, value: &str, tree: &SealedTree) -> String {
     match key {
         // A writable bind would change the machine's files, so it becomes read-only.
         "BindPaths" | "BindReadOnlyPaths" => {
-            let binds: Vec<_> = words(value).iter().map(|entry| sealed_bind(entry, tree)).collect();
+            let binds: Vec<_> =
+                split_unit_list(value).iter().map(|entry| sealed_bind(entry, tree)).collect();
             format!("BindReadOnlyPaths={}\n", binds.join(" "))
         }
         // The prefix `+` of a command becomes `!`. Both run it as root, but `+` would also lift the sandbox.
@@ -143,7 +144,7 @@ fn managed_directories(original: &Unit) -> io::Result<Vec<(&'static str, Vec<Pat
         // An entry is the name of a directory, which may be followed by a colon and the name of a link to it.
         let path_of =
             |entry: &String| Path::new(parent).join(entry.split(':').next().unwrap_or_default());
-        (variable, words(properties.get(setting)).iter().map(path_of).collect::<Vec<_>>())
+        (variable, split_unit_list(properties.get(setting)).iter().map(path_of).collect::<Vec<_>>())
     };
     Ok(DIRECTORIES.map(with_paths).into_iter().filter(|(_, paths)| !paths.is_empty()).collect())
 }
@@ -167,15 +168,15 @@ fn unit_file_text(
         let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
         lines.push(format!(
             "Environment={}",
-            word(format!("{variable}={}", paths.join(":")).as_ref())
+            quote_unit_setting(format!("{variable}={}", paths.join(":")).as_ref())
         ));
     }
     lines.extend(view.binds().map(|BindMount { source, path, may_be_missing }| {
         format!(
             "BindPaths={}{}:{}",
             if may_be_missing { "-" } else { "" },
-            word(source),
-            word(path)
+            quote_unit_setting(source),
+            quote_unit_setting(path)
         )
     }));
     Ok(lines.join("\n") + "\n")
@@ -196,7 +197,7 @@ pub fn install(settings: &Settings) -> Result<(), GuardError> {
             let text = unit_file_text(original, &units.main, &view, &tree)?;
             write_unit_file(&Path::new(UNITS).join(&unit.0), &text)?;
             // This reloads systemd, unless it has the present version of the file.
-            unit.load(&unit.0)
+            unit.reload_unless_loaded(&unit.0)
         };
         write_and_load().map_err(|error| unit.failure(error.to_string()))?;
     }

@@ -128,9 +128,11 @@ impl View {
 
         // Each path of `--replicate` shows the matching subdirectory of the clone's directory on the mount.
         let clone_directory = settings.data();
-        for path in &settings.choices.replicate {
-            view.binds
-                .insert(path.clone(), clone_directory.join(Place::from_host_path(path).directory));
+        for path in &settings.path_choices.replicate {
+            view.binds.insert(
+                path.clone(),
+                clone_directory.join(Place::from_host_path(path).path_on_mount),
+            );
         }
         // The whole of that directory appears under the original's name, and under its own.
         view.binds.insert(settings.mount.join(&origin.directory), clone_directory.clone());

@@ -10,9 +10,9 @@ impl Monitor<'_> {
     pub(super) fn query(&self, stage: Stage) -> ConditionQuery {
         ConditionQuery {
             stage,
-            is_probed: !matches!(self.settings.health.probe, Probe::Port),
+            has_custom_probe: !matches!(self.settings.health.probe, Probe::Port),
             started_ms: self.started_ms,
-            is_active: self.instance.is_active(),
+            runs_once_services: self.instance.is_active(),
         }
     }
 

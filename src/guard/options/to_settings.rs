@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::Options;
 use crate::compose::Invocation;
 use crate::error::GuardError;
-use crate::health::{Health, HealthUrl, Probe};
+use crate::health::{HealthSettings, HealthUrl, Probe};
 use crate::mode::Mode;
 use crate::paths::{is_mounted, resolve};
 use crate::places::{Choices, normalize};
@@ -96,8 +96,7 @@ impl Options {
     /// These options with their relative paths resolved against `root` instead of the working directory. In `--replicate`
     /// and `--local`, a word without a slash stays, as the name of a volume.
     #[must_use]
-    // RENAME within -> resolved_against
-    pub fn within(&self, root: &Path) -> Self {
+    pub fn resolved_against(&self, root: &Path) -> Self {
         let mut options = self.clone();
         let volume_paths = options
             .replicate
@@ -299,10 +298,10 @@ impl Options {
             write_behind: self.write_behind,
             version: self.app_version.clone(),
             workload: self.workload(command).map_err(from_fault)?,
-            choices: Choices {
+            path_choices: Choices {
                 replicate: self.replicate.clone(),
                 local: self.local.clone(),
-                whole: self.data_at.clone(),
+                data_at: self.data_at.clone(),
                 ..Choices::default()
             },
             user: self.user.clone(),
@@ -314,7 +313,7 @@ impl Options {
             to,
             address: self.address,
             interface: self.interface.clone(),
-            health: Health {
+            health: HealthSettings {
                 probe,
                 interval: self.health_interval.unwrap_or(HEALTH_INTERVAL),
                 timeout: self.health_timeout.unwrap_or(HEALTH_TIMEOUT),

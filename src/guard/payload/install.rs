@@ -29,8 +29,7 @@ pub fn own_service() -> Option<String> {
 impl Payload {
     /// Reads the payload that a guard has installed on this machine since the last boot, if there is one.
     /// This call blocks.
-    // RENAME installed -> load_installed
-    pub fn installed(application: &str) -> io::Result<Option<Self>> {
+    pub fn load_installed(application: &str) -> io::Result<Option<Self>> {
         match fs::read(guard_directory(application).join(PAYLOAD_FILE)) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -44,7 +43,7 @@ impl Payload {
         // The log is the journal of the guard's own service, of the application's units, and of the service that updates
         // a project when somebody has replaced its containers.
         let units = self.units().into_iter().flat_map(Units::all).map(|unit| unit.0.clone());
-        let is_added_project = self.project().is_some() && self.installation.is_some();
+        let is_added_project = self.project().is_some() && self.takeover_directory.is_some();
         let updater = is_added_project.then(|| update_unit(&settings.name));
         let log_units: Vec<_> = own_service().into_iter().chain(units).chain(updater).collect();
         // Only root can write the guard's directory. Without root, the payload is a plain command, which needs no file.

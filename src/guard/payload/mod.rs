@@ -62,8 +62,7 @@ pub struct Payload {
     pub places: Vec<Place>,
     /// The paths, as the application sees them, that the user has left unreplicated with `--local`.
     #[serde(rename = "accepted")]
-    // RENAME accepted -> local_paths
-    pub accepted: Vec<PathBuf>,
+    pub local_paths: Vec<PathBuf>,
     /// Whether the application was started by hand, added or cloned, with its observation if it has one.
     #[serde(skip)]
     pub mode: Mode,
@@ -76,8 +75,7 @@ pub struct Payload {
     /// If `app add` has taken the application over, the local directory with its description and the list of its usual
     /// paths. It is `None` in a `litefs-py dev` cluster, whose nodes share one machine and so cannot each have those paths.
     #[serde(default, rename = "installation")]
-    // RENAME installation -> takeover_directory
-    pub installation: Option<PathBuf>,
+    pub takeover_directory: Option<PathBuf>,
     /// It is a clone, so the places appear only in its own mount namespace. The machine's usual paths are the original's.
     #[serde(default)]
     is_isolated: bool,
@@ -89,8 +87,7 @@ pub struct Payload {
     data: PathBuf,
     /// The configuration of a Compose project, and what becomes of each of its volumes. It is `None` for other kinds.
     #[serde(skip)]
-    // RENAME plan -> compose_layout
-    pub plan: Option<Box<(Model, Layout)>>,
+    pub compose_layout: Option<Box<(Model, Layout)>>,
 }
 
 impl Payload {
@@ -99,15 +96,15 @@ impl Payload {
         Self {
             kind: PayloadKind::Command(command),
             places: Vec::new(),
-            accepted: Vec::new(),
+            local_paths: Vec::new(),
             mode: Mode::ByHand,
             user: None,
             confinement: Confinement::Unwanted,
-            installation: None,
+            takeover_directory: None,
             is_isolated: false,
             sealed_tree: None,
             data: PathBuf::new(),
-            plan: None,
+            compose_layout: None,
         }
     }
 
@@ -124,7 +121,7 @@ impl Payload {
     /// The Compose project with its [`Self::compose_layout`]. Returns `None` for other kinds, and for a payload that
     /// was read from its file.
     pub fn planned_project(&self) -> Option<(&Project, &(Model, Layout))> {
-        self.project().zip(self.plan.as_deref())
+        self.project().zip(self.compose_layout.as_deref())
     }
 
     pub fn units(&self) -> Option<&Units> {
@@ -137,8 +134,7 @@ impl Payload {
 
     /// What each machine needs to have according to a project's Compose files, such as devices. It is empty for other
     /// kinds.
-    // RENAME needs_of_files -> needs_of_compose_files
-    pub fn needs_of_files(&self, settings: &Settings) -> Vec<Need> {
+    pub fn needs_of_compose_files(&self, settings: &Settings) -> Vec<Need> {
         let Some((project, (model, layout))) = self.planned_project() else {
             return Vec::new();
         };
@@ -184,7 +180,8 @@ impl Payload {
         let forwarded = settings.listen.first();
         // With a floating IP address and no --listen, clients connect to the application's own port.
         let direct = if settings.address.is_some() { settings.to.first() } else { None };
-        let published_by_compose = self.plan.as_deref().and_then(|(model, _)| model.port());
+        let published_by_compose =
+            self.compose_layout.as_deref().and_then(|(model, _)| model.likely_web_port());
         forwarded.or(direct).map(std::net::SocketAddr::port).or(published_by_compose)
     }
 

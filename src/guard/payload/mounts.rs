@@ -29,9 +29,9 @@ impl Payload {
     /// runs elsewhere. So nobody takes old files for the live data. No program may be using the files. It does nothing
     /// unless `app add` has taken the application over.
     pub async fn take_usual_paths(&self) -> Result<(), GuardError> {
-        let Some(installation) = self.installation.clone() else { return Ok(()) };
+        let Some(installation) = self.takeover_directory.clone() else { return Ok(()) };
         let mut places: Vec<_> =
-            self.places.iter().filter(|place| place.has_usual_path()).cloned().collect();
+            self.places.iter().filter(|place| place.has_path_or_volume_name()).cloned().collect();
         // First create what this machine lacks: the Docker volumes, and the parent directories of the usual paths.
         if let Some(project) = self.project() {
             for place in &mut places {
@@ -57,9 +57,11 @@ impl Payload {
 
     /// The usual paths, except those of Docker's volumes, whose parent directories are Docker's to manage.
     pub fn usual_paths_outside_docker(&self) -> impl Iterator<Item = &Path> {
-        let places =
-            self.places.iter().filter(|place| place.has_usual_path() && place.volume.is_none());
-        places.filter_map(|place| place.original.as_deref())
+        let places = self
+            .places
+            .iter()
+            .filter(|place| place.has_path_or_volume_name() && place.volume.is_none());
+        places.filter_map(|place| place.usual_path.as_deref())
     }
 
     /// Fails if the directories above the usual paths would open private data to all users of this machine.
@@ -83,14 +85,15 @@ impl Payload {
     pub fn prepare(&self, data: &Path) -> io::Result<()> {
         // Create the places. A project's volumes may also be within one of them, so those are created too.
         self.create_directory(data)?;
-        let volumes = self.plan.as_deref().into_iter().flat_map(|(_, layout)| &layout.moved);
+        let volumes =
+            self.compose_layout.as_deref().into_iter().flat_map(|(_, layout)| &layout.moved);
         let volume_places = volumes.map(|volume| &volume.place);
         self.places.iter().chain(volume_places).try_for_each(|place| place.create(data))?;
 
         self.set_owners(data)?;
 
         // Mount the places at their usual paths.
-        match &self.installation {
+        match &self.takeover_directory {
             Some(installation) => UsualPaths::load(installation)?.bind(data)?,
             None => {
                 self.places_to_bind()
@@ -110,7 +113,7 @@ impl Payload {
             PayloadKind::Units(_) => self
                 .places
                 .iter()
-                .filter_map(|place| place.original.as_deref())
+                .filter_map(|place| place.usual_path.as_deref())
                 .for_each(create_tmpfiles),
             // The project's directory has a link to the guard's Compose override file. If that directory is a place
             // itself, the mount has just hidden the link.
@@ -126,7 +129,7 @@ impl Payload {
 
     /// Unmounts the places from their usual paths. No process of the application may be left. This call blocks.
     pub(super) fn unbind(&self) {
-        match &self.installation {
+        match &self.takeover_directory {
             Some(installation) => {
                 if let Err(error) = UsualPaths::load(installation).and_then(|paths| paths.unbind())
                 {

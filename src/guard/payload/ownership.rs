@@ -26,8 +26,8 @@ impl Payload {
             self.observation_with_owners().is_some() && data.join(owners::RECORD_FILE).exists();
         if !has_record && let Some(units) = self.units() {
             for place in &self.places {
-                let Some(usual_path) = &place.original else { continue };
-                units.chown_to_service_user(&data.join(&place.directory), usual_path)?;
+                let Some(usual_path) = &place.usual_path else { continue };
+                units.chown_to_service_user(&data.join(&place.path_on_mount), usual_path)?;
             }
         }
         // This renumbers the owners by the record, or writes the first record.
@@ -50,7 +50,7 @@ impl Payload {
         if self.is_plain() {
             return owners::give(data, user.uid, user.gid);
         }
-        let mut places = self.places.iter().map(|place| data.join(&place.directory));
+        let mut places = self.places.iter().map(|place| data.join(&place.path_on_mount));
         places.try_for_each(|top| owners::give(&top, user.uid, user.gid))
     }
 }

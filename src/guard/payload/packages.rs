@@ -12,9 +12,9 @@ impl Payload {
         if self.units().is_none() || self.places.is_empty() {
             return None;
         }
-        let replicated = self.places.iter().filter_map(|place| place.original.clone());
-        let ignored: Vec<_> = replicated.chain(self.accepted.iter().cloned()).collect();
-        Some((Software::read_machine(observed, &ignored), Software::recorded(&self.data)))
+        let replicated = self.places.iter().filter_map(|place| place.usual_path.clone());
+        let ignored: Vec<_> = replicated.chain(self.local_paths.iter().cloned()).collect();
+        Some((Software::read_machine(observed, &ignored), Software::load(&self.data)))
     }
 
     /// Records the packages and configuration files of a service in its directory. Call this before each start. It
@@ -22,6 +22,6 @@ impl Payload {
     pub fn record_software(&self) -> Result<(), GuardError> {
         let Some((local, recorded)) = self.software() else { return Ok(()) };
         local.check_versions(&recorded, &self.data)?;
-        local.record(&self.data).map_err(GuardError::system("record the versions of the packages"))
+        local.save(&self.data).map_err(GuardError::system("record the versions of the packages"))
     }
 }

@@ -23,9 +23,9 @@ use crate::tool::is_installed;
 impl Payload {
     /// Examines the application on this machine, and changes nothing. Fails if it could not start here.
     pub async fn resolve(settings: &Settings) -> Result<Self, GuardError> {
-        let choices = &settings.choices;
+        let choices = &settings.path_choices;
         // Bind mounts, units and Compose projects all need root.
-        let has_binds = !choices.replicate.is_empty() || choices.whole.is_some();
+        let has_binds = !choices.replicate.is_empty() || choices.data_at.is_some();
         let needs_root = has_binds || !matches!(settings.workload, Workload::Command(_));
         if needs_root && !geteuid().is_root() {
             return Err(GuardError::NotRoot);
@@ -59,21 +59,21 @@ impl Payload {
                     None,
                     settings,
                 );
-                payload.accepted.extend(layout.local_targets.iter().cloned());
-                payload.plan = Some(Box::new((model, layout)));
+                payload.local_paths.extend(layout.local_targets.iter().cloned());
+                payload.compose_layout = Some(Box::new((model, layout)));
                 return Ok(payload);
             }
         };
         // A place within another one needs no mount of its own.
         let mut places = outermost(places);
         // `--data-at` shows the application's whole directory at one path, which replaces the places below that path.
-        if let Some(whole) = &choices.whole {
+        if let Some(whole) = &choices.data_at {
             places.retain(|place| {
-                place.original.as_ref().is_some_and(|path| !path.starts_with(whole))
+                place.usual_path.as_ref().is_some_and(|path| !path.starts_with(whole))
             });
-            places.push(Place { directory: PathBuf::new(), ..Place::from_host_path(whole) });
+            places.push(Place { path_on_mount: PathBuf::new(), ..Place::from_host_path(whole) });
         }
-        let paths: Vec<_> = places.iter().filter_map(|place| place.original.as_deref()).collect();
+        let paths: Vec<_> = places.iter().filter_map(|place| place.usual_path.as_deref()).collect();
         choices.check(&paths, &settings.mount)?;
         Ok(Self::new(kind, places, user, settings))
     }
@@ -95,13 +95,13 @@ impl Payload {
             places,
             user,
             confinement,
-            accepted: settings.choices.local.clone(),
+            local_paths: settings.path_choices.local.clone(),
             mode: settings.mode.clone(),
-            installation: definition.map(|definition| definition.directory.clone()),
+            takeover_directory: definition.map(|definition| definition.directory.clone()),
             is_isolated: settings.mode.is_clone(),
             sealed_tree: SealedTree::from_settings(settings),
             data: settings.data(),
-            plan: None,
+            compose_layout: None,
         }
     }
 }
@@ -134,7 +134,8 @@ fn user_of_command(settings: &Settings) -> Result<User, GuardError> {
         return Err(GuardError::NotRoot);
     }
     // With places, the command reaches its data at their usual paths, and needs no access to the mount.
-    let has_places = !settings.choices.replicate.is_empty() || settings.choices.whole.is_some();
+    let has_places =
+        !settings.path_choices.replicate.is_empty() || settings.path_choices.data_at.is_some();
     if has_places {
         return Ok(user);
     }

@@ -34,7 +34,7 @@ impl Guard {
     pub(super) async fn watch_approval(&self) -> Infallible {
         if let Some(installed) = &self.settings.installation {
             self.heartbeat
-                .until(|renewal| {
+                .until_renewal(|renewal| {
                     renewal.answer.revision.is_some_and(|approved| approved > installed.revision)
                 })
                 .await;

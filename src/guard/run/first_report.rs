@@ -41,7 +41,7 @@ pub(super) fn first_report(
             // Whether this definition has already run steadily on this machine.
             is_proven: has_proof(settings),
             // The applications that have to run on the same machine as this one.
-            with: settings.ties(),
+            with: settings.colocated_applications(),
             revision: installed.map(|installed| installed.revision),
             definition: installed.and_then(|installed| installed.definition.clone()),
             ..GuardFindings::default()

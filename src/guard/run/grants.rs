@@ -153,7 +153,9 @@ impl Guard {
                 renewal.report.is_leaving
                     && renewal.answer.epoch.is_none_or(|epoch| epoch > last_epoch)
             };
-            let Some(epoch) = self.heartbeat.until(is_decisive).await.answer.epoch else { return };
+            let Some(epoch) = self.heartbeat.until_renewal(is_decisive).await.answer.epoch else {
+                return;
+            };
             last_epoch = epoch;
             self.heartbeat.set_instance(InstanceReport::Idle { last_epoch, failure: None });
         }

@@ -251,7 +251,7 @@ impl Guard {
         })
         .await?;
         // For a Compose project, tell the user what is not replicated, and stop the containers that no guard has started.
-        if let Some((_, layout)) = payload.plan.as_deref() {
+        if let Some((_, layout)) = payload.compose_layout.as_deref() {
             for path in &layout.local {
                 tracing::info!("{} stays on each machine", path.display());
             }
@@ -260,8 +260,9 @@ impl Guard {
             }
         }
         if let Some(project) = payload.project()
-            && let Err(error) =
-                project.retire_unguarded(RetireScope::All, payload.installation.is_some()).await
+            && let Err(error) = project
+                .retire_unguarded(RetireScope::All, payload.takeover_directory.is_some())
+                .await
         {
             tracing::warn!("cannot stop the project's earlier containers: {error}");
         }
@@ -274,7 +275,7 @@ impl Guard {
         tokio::select! {
             biased;
             _ = is_stopping.wait_for(|is_stopping| *is_stopping) => None,
-            renewal = self.heartbeat.until(is_wanted) => Some(renewal),
+            renewal = self.heartbeat.until_renewal(is_wanted) => Some(renewal),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::address::FloatingAddress;
 use crate::error::GuardError;
-use crate::health::first_in_use;
+use crate::health::first_accepting;
 use crate::incomplete_copy::check_complete;
 use crate::isolation;
 use crate::node::Node;
@@ -68,7 +68,7 @@ pub async fn check_unused(
             checked => checked?,
         }
     }
-    match first_in_use(&settings.to).await {
+    match first_accepting(&settings.to).await {
         Some(busy_address) if !has_run().await => Err(GuardError::TargetInUse(busy_address)),
         _ => Ok(()),
     }

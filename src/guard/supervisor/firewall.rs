@@ -50,7 +50,7 @@ impl Supervisor<'_> {
     /// Keeps the firewall up to date while the release is on trial, and opens the ports when it has passed. It never
     /// returns.
     pub(super) async fn maintain_trial_firewall(&self) -> Infallible {
-        let mut passed = pin!(self.heartbeat.until(|renewal| !renewal.answer.is_on_trial));
+        let mut passed = pin!(self.heartbeat.until_renewal(|renewal| !renewal.answer.is_on_trial));
         // This never ends, also if the ports are open already.
         let maintain_firewall = async {
             let mut ports = self.closed_ports.lock().await;
@@ -61,7 +61,7 @@ impl Supervisor<'_> {
                     // Once the log has recorded the exposure, the application's own connections may get their replies.
                     let is_exposure_logged = !promises_isolation(&self.last_renewal().await.report);
                     if is_exposure_logged {
-                        ports.admit_answers().await;
+                        ports.allow_outbound().await;
                     }
                 }
             }
@@ -96,7 +96,8 @@ impl Supervisor<'_> {
             self.heartbeat.update_findings(|findings| findings.can_close_ports = false);
         }
         // An answer to a report without the promise shows that the log has recorded the exposure.
-        let mut logged = pin!(self.heartbeat.until(|renewal| !promises_isolation(&renewal.report)));
+        let mut logged =
+            pin!(self.heartbeat.until_renewal(|renewal| !promises_isolation(&renewal.report)));
         while !self.is_lost() && timeout(CHECK_INTERVAL, &mut logged).await.is_err() {}
     }
 

@@ -85,6 +85,6 @@ impl Supervisor<'_> {
 
     /// The leader's last answer, with the report that it answers. It waits only if there has been none yet.
     pub(super) async fn last_renewal(&self) -> Renewal {
-        self.heartbeat.until(|_| true).await
+        self.heartbeat.until_renewal(|_| true).await
     }
 }

@@ -123,7 +123,7 @@ impl Supervisor<'_> {
                 }
                 never = &mut trial_firewall => match never {},
                 why = &mut unhealthy => return Interruption::Unhealthy(instance.refusal.explain(why)),
-                _ = self.heartbeat.until(asks_for_restart) => return Interruption::Restart,
+                _ = self.heartbeat.until_renewal(asks_for_restart) => return Interruption::Restart,
                 why = &mut replaced => return Interruption::Replaced(why),
                 signal = signals.recv() => if let Ok(signal) = signal { instance.signal(signal) },
             }
@@ -189,11 +189,11 @@ impl Supervisor<'_> {
     /// outside the project that mount its data, such as a backup tool, so that they see the replicated data.
     async fn watch_project(&self) -> String {
         let project = match self.payload.project() {
-            Some(project) if self.payload.installation.is_some() => project,
+            Some(project) if self.payload.takeover_directory.is_some() => project,
             _ => return std::future::pending().await,
         };
         let restart_readers = async {
-            if let Err(error) = project.restart_readers(&self.payload.places).await {
+            if let Err(error) = project.restart_neighbours_that_mount(&self.payload.places).await {
                 tracing::warn!("{error}");
             }
         };

@@ -35,7 +35,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::address::FloatingAddress;
 use crate::forwarder::Forwarder;
-use crate::health::{ProbeSources, first_in_use};
+use crate::health::{ProbeSources, first_accepting};
 use crate::heartbeat::{Heartbeat, one_line};
 use crate::holding::ClosedPorts;
 use crate::instance::Instance;
@@ -215,7 +215,7 @@ impl Supervisor<'_> {
         // If the application's port still answers, some process has survived, and the user gets a warning. A Compose
         // project is not checked, because Docker's proxy closes its port only some time after the container's end.
         if self.payload.project().is_none() {
-            self.heartbeat.surviving_port.send_replace(first_in_use(&self.settings.to).await);
+            self.heartbeat.surviving_port.send_replace(first_accepting(&self.settings.to).await);
         }
     }
 

@@ -17,7 +17,7 @@ use super::{GrantEnd, Supervisor};
 use crate::compose::images;
 use crate::confinement::RuleTargets;
 use crate::error::GuardError;
-use crate::health::first_in_use;
+use crate::health::first_accepting;
 use crate::heartbeat::Renewal;
 use crate::inspector::check_start;
 use crate::monitor::Readiness;
@@ -27,7 +27,7 @@ use crate::sharing;
 use crate::start_preparation;
 use crate::watchdog::Task;
 use litefs_py_base::applications::ApplicationState;
-use litefs_py_mesh::output_gate::Counters;
+use litefs_py_mesh::output_gate::CountersReader;
 
 /// How long the node may take to prepare the directory.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ impl Supervisor<'_> {
     pub(super) async fn wait_for_preconditions(&self) -> Result<(), GrantEnd> {
         // The answer has an obstacle, a reason why the instance cannot start yet, until the node has caught up.
         let is_prepared = |renewal: &Renewal| renewal.answer.obstacle.is_none();
-        let prepared = timeout(PREPARE_TIMEOUT, self.heartbeat.until(is_prepared));
+        let prepared = timeout(PREPARE_TIMEOUT, self.heartbeat.until_renewal(is_prepared));
         if self.while_granted(None, prepared).await?.is_err() {
             let obstacle = self.last_renewal().await.answer.obstacle;
             return Err(GrantEnd::Failed(obstacle.unwrap_or_default()));
@@ -50,7 +50,7 @@ impl Supervisor<'_> {
         self.set_readiness(Readiness::NotReady);
         self.while_granted(None, self.until_partners_run()).await?;
         // If another program has one of the application's ports, the clients would be forwarded to that program.
-        match first_in_use(&self.settings.to).await {
+        match first_accepting(&self.settings.to).await {
             Some(busy_address) => {
                 Err(GrantEnd::Failed(GuardError::TargetInUse(busy_address).to_string()))
             }
@@ -99,7 +99,7 @@ impl Supervisor<'_> {
         } else {
             None
         };
-        let id = counters.as_ref().map(Counters::id);
+        let id = counters.as_ref().map(CountersReader::id);
         let gate = counters.map(|counters| GuardGate::new(Arc::clone(node), self.epoch, counters));
         self.forwarder.gate.send_replace(gate);
         self.heartbeat.report.send_modify(|report| report.output_gate = id);

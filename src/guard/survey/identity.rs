@@ -44,8 +44,7 @@ impl Identity {
 
     /// Whether one of its users has a `right` ([`SEARCH`] or [`WRITE`]) as the owner, through a group or through an access
     /// control list. The mode's bits for "others" do not count.
-    // RENAME is_granted -> may_as_owner_or_group
-    pub fn is_granted(&self, path: &Path, metadata: &Metadata, right: u32) -> bool {
+    pub fn may_as_owner_or_group(&self, path: &Path, metadata: &Metadata, right: u32) -> bool {
         // With an access control list, the bits of the group limit all named entries (`acl(5)`).
         let is_for_groups = (metadata.mode() >> 3) & right != 0;
         (self.owns(metadata) && (metadata.mode() >> 6) & right != 0)
@@ -54,9 +53,8 @@ impl Identity {
     }
 
     /// Like [`Self::may_as_owner_or_group`], but the mode's bits for "others" count too.
-    // RENAME can -> may
-    pub fn can(&self, path: &Path, metadata: &Metadata, right: u32) -> bool {
-        metadata.mode() & right != 0 || self.is_granted(path, metadata, right)
+    pub fn may(&self, path: &Path, metadata: &Metadata, right: u32) -> bool {
+        metadata.mode() & right != 0 || self.may_as_owner_or_group(path, metadata, right)
     }
 
     /// Whether the file's access control list gives a right to one of its users or groups. The attribute has a version

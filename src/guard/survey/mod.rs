@@ -32,10 +32,10 @@ use super::accounts::User;
 use super::gaps::is_database;
 use super::observation::Process;
 use super::payload::Payload;
-use super::places::{belongs_to_the_machine, is_runtime_file, is_system_directory};
+use super::places::{is_machine_specific, is_runtime_file, is_system_directory};
 use super::settings::Settings;
 use super::usual_paths::ASIDE_SUFFIX;
-use litefs_py_base::accounts::{Accounts, FIRST_PERSON};
+use litefs_py_base::accounts::{Accounts, FIRST_HUMAN_UID};
 use litefs_py_base::procfs::mounts;
 
 use contents::Verdict;
@@ -92,7 +92,7 @@ pub struct Survey<'a> {
 
 /// Whether the machine empties the path at a boot, or keeps its logs there.
 fn is_temporary_or_log(path: &Path) -> bool {
-    belongs_to_the_machine(path) && !is_persistent_scratch(path)
+    is_machine_specific(path) && !is_persistent_scratch(path)
 }
 
 /// Whether the path is in one of [`PERSISTENT_SCRATCH`].
@@ -128,8 +128,8 @@ impl<'a> Survey<'a> {
         caches: &[PathBuf],
     ) -> Self {
         // The usual paths of the places, the `--local` paths (`accepted`), the caches and the mount.
-        let places = payload.places.iter().filter_map(|place| place.original.as_ref());
-        let decided = places.chain(&payload.accepted).chain(caches).chain([&settings.mount]);
+        let places = payload.places.iter().filter_map(|place| place.usual_path.as_ref());
+        let decided = places.chain(&payload.local_paths).chain(caches).chain([&settings.mount]);
         let mut skipped: Vec<_> = decided.cloned().collect();
         // A FUSE mount may be stuck, and a look at an automount would mount it. So neither is touched, unless it is `/`.
         let risky_mounts: Vec<_> = mounts()
@@ -151,7 +151,8 @@ impl<'a> Survey<'a> {
     fn skipping(processes: &'a [Process], users: &[User], skipped: Vec<PathBuf>) -> Self {
         let identity = Identity::new(processes, users);
         let accounts = Accounts::users();
-        let persons = identity.uids.range(FIRST_PERSON..).filter_map(|uid| accounts.numbered(*uid));
+        let persons =
+            identity.uids.range(FIRST_HUMAN_UID..).filter_map(|uid| accounts.translatable(*uid));
         let started = processes.iter().filter_map(|process| process.started).min();
         Self {
             processes,
@@ -263,7 +264,7 @@ impl<'a> Survey<'a> {
             return;
         }
         let Ok(metadata) = directory.symlink_metadata() else { return };
-        if !self.identity.can(directory, &metadata, SEARCH) {
+        if !self.identity.may(directory, &metadata, SEARCH) {
             return;
         }
         let is_home = self.homes.iter().any(|home| home == directory);
@@ -279,10 +280,10 @@ impl<'a> Survey<'a> {
                 self.identity.owns(metadata) && (!is_home || is_database(file))
             };
             undecided.with_data.extend(self.files_in(directory, &is_own_data));
-        } else if self.identity.can(directory, &metadata, WRITE)
+        } else if self.identity.may(directory, &metadata, WRITE)
             && self.is_mounted_writable(directory)
         {
-            let has_own_right = self.identity.is_granted(directory, &metadata, WRITE);
+            let has_own_right = self.identity.may_as_owner_or_group(directory, &metadata, WRITE);
             let verdict = self.classify(directory, &metadata);
             let covers_subdirectories = !matches!(verdict, Verdict::ContainsPlace { .. });
             undecided.add(directory, verdict);

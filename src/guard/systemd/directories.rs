@@ -6,11 +6,11 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::unit::{Properties, first_path_of, words};
+use super::unit::{Properties, first_path_of, split_unit_list};
 use super::units::Units;
 use crate::accounts::User;
 use crate::error::GuardError;
-use crate::places::{Choices, Place, belongs_to_the_machine, normalize, refuse_undecided};
+use crate::places::{Choices, Place, is_machine_specific, normalize, refuse_undecided};
 use crate::tool;
 
 /// The properties that say where a service can write.
@@ -19,7 +19,7 @@ pub(super) const PROPERTIES: &str = "StateDirectory,ConfigurationDirectory,Dynam
 /// The directories that hold a service's state, and the others that it may write. `is_its_own` says whether a directory
 /// belongs to the service's user.
 fn directories(properties: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<PathBuf>; 2] {
-    let named = words(properties.get("StateDirectory"));
+    let named = split_unit_list(properties.get("StateDirectory"));
     let mut state = properties.state_directories();
     // With a dynamic user, this is a link to the private directory.
     let is_state = |path: &Path| {
@@ -27,19 +27,22 @@ fn directories(properties: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [
     };
     let working = properties.working_directory();
     let is_home = working.parent() == Some(Path::new("/home"));
-    let is_data = !is_state(working) && !is_home && !belongs_to_the_machine(working);
+    let is_data = !is_state(working) && !is_home && !is_machine_specific(working);
     if working.is_absolute() && is_data && is_its_own(working) {
         state.push(normalize(working));
     }
-    let writable =
-        [words(properties.get("ReadWritePaths")), words(properties.get("BindPaths"))].concat();
+    let writable = [
+        split_unit_list(properties.get("ReadWritePaths")),
+        split_unit_list(properties.get("BindPaths")),
+    ]
+    .concat();
     let writable = writable.iter().map(|one| normalize(first_path_of(one)));
-    [state, writable.filter(|path| !is_state(path) && !belongs_to_the_machine(path)).collect()]
+    [state, writable.filter(|path| !is_state(path) && !is_machine_specific(path)).collect()]
 }
 
 /// What a service can write even if all else is read-only, apart from its logs, caches and runtime files.
 pub(super) fn own_writable(properties: &Properties) -> Vec<PathBuf> {
-    let settings = words(properties.get("ConfigurationDirectory"));
+    let settings = split_unit_list(properties.get("ConfigurationDirectory"));
     let settings = settings.iter().map(|name| Path::new("/etc").join(first_path_of(name)));
     directories(properties, |_| false).into_iter().flatten().chain(settings).collect()
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Units;
-use super::unit::{Unit, first_path_of, systemctl, words};
+use super::unit::{Unit, first_path_of, split_unit_list, systemctl};
 use crate::accounts::User;
 
 /// The units in which systemd prints a time, with their seconds (`systemd.time(7)`).
@@ -56,7 +56,8 @@ impl Units {
     /// The directories that the services declare as caches, which anybody may empty (`systemd.exec(5)`).
     pub fn caches(&self) -> Vec<PathBuf> {
         let properties = self.all().filter_map(|unit| unit.show("CacheDirectory").ok());
-        let names = properties.flat_map(|properties| words(properties.get("CacheDirectory")));
+        let names =
+            properties.flat_map(|properties| split_unit_list(properties.get("CacheDirectory")));
         // With `DynamicUser=`, the directory is below `private`.
         let possible_paths = |name: String| {
             ["/var/cache", "/var/cache/private"]

@@ -6,7 +6,7 @@ use std::fs;
 use std::io;
 use std::process::Command;
 
-use super::unit::{Unit, systemctl, words};
+use super::unit::{Unit, split_unit_list, systemctl};
 
 /// The values of environment variables, by their names.
 type Variables = BTreeMap<String, String>;
@@ -69,7 +69,9 @@ impl Unit {
         let mut all: Variables =
             systemctl(&["show-environment"])?.lines().filter_map(pair).collect();
         all.extend(
-            words(self.show("Environment")?.get("Environment")).iter().filter_map(|it| pair(it)),
+            split_unit_list(self.show("Environment")?.get("Environment"))
+                .iter()
+                .filter_map(|it| pair(it)),
         );
         // There is one line for each file, such as `/etc/default/web (ignore_errors=yes)`.
         let files = systemctl(&["show", "--value", "--property=EnvironmentFiles", "--", &self.0])?;

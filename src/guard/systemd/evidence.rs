@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 
 use crate::gaps::is_database;
 use crate::observation::Process;
-use crate::places::{Choices, belongs_to_the_machine, is_runtime_file, is_system_directory};
+use crate::places::{Choices, is_machine_specific, is_runtime_file, is_system_directory};
 use crate::survey::{Identity, WRITE};
 use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
-use litefs_py_base::accounts::{Accounts, FIRST_PERSON, PACKAGE_ACCOUNT_NUMBERS};
+use litefs_py_base::accounts::{Accounts, FIRST_HUMAN_UID, PACKAGE_ACCOUNT_NUMBERS};
 
 /// Each directory in one of these belongs to one application (`file-hierarchy(7)`). The first match is used, so a root
 /// comes before the one that contains it.
@@ -90,7 +90,7 @@ impl Evidence<'_> {
             self.owns(ancestor)
                 && ancestor
                     .metadata()
-                    .is_ok_and(|metadata| (1..FIRST_PERSON).contains(&metadata.uid()))
+                    .is_ok_and(|metadata| (1..FIRST_HUMAN_UID).contains(&metadata.uid()))
                 && !self.has_program(ancestor)
         };
         Some(innermost.ancestors().take_while(is_private).last().unwrap_or(innermost).to_owned())
@@ -123,7 +123,7 @@ impl Evidence<'_> {
             let is_cached_database = path.starts_with("/var/cache") && is_database(path);
             path.is_file()
                 && !is_runtime_file(path)
-                && (is_cached_database || !belongs_to_the_machine(path))
+                && (is_cached_database || !is_machine_specific(path))
         };
         self.processes.iter().flat_map(|process| &process.written).filter(is_data).collect()
     }
@@ -131,7 +131,8 @@ impl Evidence<'_> {
     /// The directories that the application seems to write at other times, because they belong to its user.
     fn owned(&self) -> Vec<PathBuf> {
         let users = Accounts::users();
-        let accounts: Vec<_> = self.uids.iter().filter_map(|uid| users.numbered(*uid)).collect();
+        let accounts: Vec<_> =
+            self.uids.iter().filter_map(|uid| users.translatable(*uid)).collect();
         let homes: Vec<&Path> = accounts.iter().map(|account| account.home.as_path()).collect();
         let mut directories = self.owned_and_named_after_units(&homes);
         for uid in accounts.iter().map(|account| account.number) {
@@ -140,7 +141,7 @@ impl Evidence<'_> {
             }
         }
         // Logs, caches and temporary files are not replicated. A working directory is, so those are added afterwards.
-        directories.retain(|path| !belongs_to_the_machine(path));
+        directories.retain(|path| !is_machine_specific(path));
         directories.extend(self.working_directories());
         directories
     }
@@ -193,7 +194,7 @@ impl Evidence<'_> {
             let identity = Identity::new(std::slice::from_ref(process), &[]);
             directory
                 .metadata()
-                .is_ok_and(|metadata| identity.is_granted(directory, &metadata, WRITE))
+                .is_ok_and(|metadata| identity.may_as_owner_or_group(directory, &metadata, WRITE))
         };
         let directories = self
             .processes
@@ -236,8 +237,7 @@ impl Evidence<'_> {
 
     /// The files and directories in `/etc` that seem to be the application's configuration. `data` has its replicated
     /// directories, whose names often recur there.
-    // RENAME settings_roots -> configuration_paths
-    pub fn settings_roots(&self, data: &[PathBuf]) -> BTreeSet<PathBuf> {
+    pub fn configuration_paths(&self, data: &[PathBuf]) -> BTreeSet<PathBuf> {
         // `/etc/NAME` and `/etc/default/NAME`, for the name of each unit and each replicated directory.
         let names = self
             .names

@@ -23,6 +23,7 @@ mod units;
 pub use directories::{create_tmpfiles, derive_places};
 pub use evidence::Evidence;
 pub use unit::{
-    DropIn, PERMITS, Unit, is_permitted, quoted, systemctl, word, words, write_unit_file,
+    DropInPersistence, PERMITS, Unit, is_permitted, quote_unit_argument, quote_unit_setting,
+    split_unit_list, systemctl, write_unit_file,
 };
 pub use units::Units;

@@ -12,8 +12,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::directories::{PROPERTIES, own_writable};
-use super::unit::{Properties, WRITES_DROP_IN, word, words};
-use super::{DropIn, Unit, Units};
+use super::unit::{Properties, WRITES_DROP_IN, quote_unit_setting, split_unit_list};
+use super::{DropInPersistence, Unit, Units};
 use crate::confinement::Writable;
 
 /// The homes have their own setting, `ProtectHome`. Even `ProtectSystem=strict` leaves them writable
@@ -27,7 +27,10 @@ const SYSTEM_DIRECTORIES: [&str; 4] = ["/usr", "/boot", "/efi", "/etc"];
 /// and one with a plus is below the unit's `RootDirectory`, if it has one.
 fn drop_in_text(properties: &Properties, writable: &Writable) -> String {
     let line = |setting: &str, prefix: &str, path: &Path| {
-        format!("{setting}={}\n", word(format!("{prefix}{}", path.display()).as_ref()))
+        format!(
+            "{setting}={}\n",
+            quote_unit_setting(format!("{prefix}{}", path.display()).as_ref())
+        )
     };
     let mut text = "[Service]\nReadOnlyPaths=+/\n".to_owned();
     for path in paths_to_make_read_only(properties, writable) {
@@ -83,9 +86,11 @@ fn own_sandbox_forbids_write(properties: &Properties, path: &Path) -> bool {
 
 /// A value of `ReadWritePaths`, as `systemctl show` prints it, without the paths that the text `drop_in` has added.
 fn without_added(paths: &str, drop_in: &str) -> String {
-    let mut paths = words(paths);
-    for added in
-        drop_in.lines().filter_map(|line| line.strip_prefix("ReadWritePaths=")).flat_map(words)
+    let mut paths = split_unit_list(paths);
+    for added in drop_in
+        .lines()
+        .filter_map(|line| line.strip_prefix("ReadWritePaths="))
+        .flat_map(split_unit_list)
     {
         // The unit may list the same path itself, so only the last occurrence is removed. A unit file has `%%` where
         // `systemctl show` prints `%`.
@@ -93,7 +98,7 @@ fn without_added(paths: &str, drop_in: &str) -> String {
             paths.remove(position);
         }
     }
-    let quoted = paths.iter().map(|path| word(path.as_ref()).replace("%%", "%"));
+    let quoted = paths.iter().map(|path| quote_unit_setting(path.as_ref()).replace("%%", "%"));
     quoted.collect::<Vec<_>>().join(" ")
 }
 
@@ -104,7 +109,9 @@ impl Unit {
         let mut properties = self.show(names)?;
         // The drop-in is either in /etc (`Lasting`) or in /run (`UntilReboot`). If both exist, systemd reads that in /etc.
         let read = |kind| fs::read_to_string(self.drop_in_path(kind, WRITES_DROP_IN)).ok();
-        let text = read(DropIn::Lasting).or_else(|| read(DropIn::UntilReboot)).unwrap_or_default();
+        let text = read(DropInPersistence::Lasting)
+            .or_else(|| read(DropInPersistence::UntilReboot))
+            .unwrap_or_default();
         let own = without_added(properties.get("ReadWritePaths"), &text);
         properties.0.insert("ReadWritePaths".to_owned(), own);
         Ok(properties)
@@ -117,8 +124,7 @@ impl Unit {
 
     /// Whether the unit's own sandbox refuses a write to this path, so that the confinement is not to blame.
     /// This call blocks.
-    // RENAME closes_by_itself -> forbids_writing_to
-    pub fn closes_by_itself(&self, path: &Path) -> bool {
+    pub fn forbids_writing_to(&self, path: &Path) -> bool {
         self.sandbox().is_ok_and(|properties| own_sandbox_forbids_write(&properties, path))
     }
 }
@@ -129,7 +135,7 @@ impl Units {
     pub(super) fn confine(
         &self,
         writable: Option<&Writable>,
-        persistence: DropIn,
+        persistence: DropInPersistence,
     ) -> io::Result<()> {
         for unit in self.all().filter(|unit| unit.is_service()) {
             let properties = unit.sandbox()?;
@@ -180,7 +186,7 @@ ReadWritePaths="-/srv/my 100%%"
         let properties =
             r#"-/var/lib/wiki "/a b" -+/tmp -+/root/.cache -/var/lib/wiki "-/srv/my 100%""#;
         let own = without_added(properties, &text_for(&[("ProtectHome", "no")]));
-        assert_eq!(words(&own), ["-/var/lib/wiki", "/a b"]);
+        assert_eq!(split_unit_list(&own), ["-/var/lib/wiki", "/a b"]);
     }
 
     #[test]

@@ -141,16 +141,14 @@ impl Software {
     }
 
     /// Reads what has last run on the application's directory `data`. A record that is missing or damaged is empty.
-    // RENAME recorded -> load
-    pub fn recorded(data: &Path) -> Self {
+    pub fn load(data: &Path) -> Self {
         serde_json::from_slice(&fs::read(data.join(RECORD_FILE)).unwrap_or_default())
             .unwrap_or_default()
     }
 
     /// Stores this as what has last run on the application's directory `data`.
-    // RENAME record -> save
-    pub fn record(&self, data: &Path) -> io::Result<()> {
-        if *self == Self::recorded(data) {
+    pub fn save(&self, data: &Path) -> io::Result<()> {
+        if *self == Self::load(data) {
             return Ok(());
         }
         durable::write(&data.join(RECORD_FILE), &serde_json::to_vec_pretty(self)?)

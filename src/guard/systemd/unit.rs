@@ -49,15 +49,14 @@ const BOOT_TARGETS: [&str; 11] = [
 
 /// How long the drop-in of a unit stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME DropIn -> DropInPersistence
-pub enum DropIn {
+pub enum DropInPersistence {
     /// It is in `/run`, for a guard that was started by hand.
     UntilReboot,
     /// It is in `/etc`, for an application of `litefs-py app add`.
     Lasting,
 }
 
-impl DropIn {
+impl DropInPersistence {
     fn directory(self) -> &'static str {
         match self {
             Self::UntilReboot => RUNTIME_UNIT_DIRECTORY,
@@ -77,16 +76,14 @@ pub fn is_permitted(permit: &Path) -> bool {
 }
 
 /// Quotes a path as one word of a setting in a unit file (`systemd.syntax(7)`, `systemd.unit(5)`).
-// RENAME word -> quote_unit_setting
-pub fn word(path: &Path) -> String {
+pub fn quote_unit_setting(path: &Path) -> String {
     let text = path.to_string_lossy().replace('\\', "\\\\").replace('"', "\\\"");
     format!("\"{}\"", text.replace('%', "%%"))
 }
 
 /// Quotes a path as one word of a command line in a unit file (`systemd.service(5)`).
-// RENAME quoted -> quote_unit_argument
-pub fn quoted(path: &Path) -> String {
-    word(path).replace('$', "$$")
+pub fn quote_unit_argument(path: &Path) -> String {
+    quote_unit_setting(path).replace('$', "$$")
 }
 
 /// Writes a file unless it has this text already, so that systemd needs no reload for it.
@@ -123,7 +120,7 @@ impl Unit {
     }
 
     /// The path of this unit's drop-in with this file name.
-    pub(super) fn drop_in_path(&self, persistence: DropIn, name: &str) -> PathBuf {
+    pub(super) fn drop_in_path(&self, persistence: DropInPersistence, name: &str) -> PathBuf {
         Path::new(persistence.directory()).join(format!("{}.d", self.0)).join(name)
     }
 
@@ -173,12 +170,12 @@ impl Unit {
 
     /// Fails if the unit does not exist, or cannot be guarded with this `persistence`. A reboot removes a drop-in that lasts
     /// `UntilReboot`, so a unit that starts at boot would then run without a permit, and is refused.
-    pub fn check(&self, persistence: DropIn) -> Result<(), GuardError> {
+    pub fn check(&self, persistence: DropInPersistence) -> Result<(), GuardError> {
         let unreachable = |error| self.failure(format!("{error}; --unit needs a running systemd"));
         if self.show("LoadState").map_err(unreachable)?.get("LoadState") != "loaded" {
             return Err(self.failure("it is missing or masked; install it on this machine".into()));
         }
-        if persistence == DropIn::Lasting
+        if persistence == DropInPersistence::Lasting
             && access(LASTING_UNIT_DIRECTORY, Access::WRITE_OK).is_err()
         {
             let why = format!(
@@ -188,7 +185,9 @@ impl Unit {
         }
         match self.unit_to_disable().map_err(unreachable)? {
             // On NixOS, the litefs-py module installs a lasting drop-in itself, which guards the unit at boot too.
-            Some(starter) if persistence == DropIn::UntilReboot && !self.has_lasting_drop_in() => {
+            Some(starter)
+                if persistence == DropInPersistence::UntilReboot && !self.has_lasting_drop_in() =>
+            {
                 Err(self.failure(format!("it starts at boot; run systemctl disable {}", starter.0)))
             }
             _ => Ok(()),
@@ -238,20 +237,24 @@ impl Unit {
     }
 
     /// Writes the drop-in that checks the permit. It takes effect at the next reload of systemd.
-    pub fn install_drop_in(&self, application: &str, persistence: DropIn) -> io::Result<()> {
+    pub fn install_drop_in(
+        &self,
+        application: &str,
+        persistence: DropInPersistence,
+    ) -> io::Result<()> {
         let program = own_program()?;
         let permit = self.permit_path();
         // A service needs `ExecCondition`, because systemd checks no condition of [Unit] before an automatic restart.
         // `litefs-py run-permit` is the check. The plus sign lifts the service's sandbox for it, except for the root
         // directory. Timers, sockets and other units can only test that the permit exists.
         let mut text = if self.is_service() {
-            let program = quoted(&program);
-            let permit = quoted(&permit);
+            let program = quote_unit_argument(&program);
+            let permit = quote_unit_argument(&permit);
             // A lasting drop-in is removed together with the application. The other kind may stay until the next reboot,
             // so `--until-forgotten` lets the unit start without a permit once the application has left the cluster.
             let option = match persistence {
-                DropIn::Lasting => format!(" --application={application}"),
-                DropIn::UntilReboot => format!(" --until-forgotten={application}"),
+                DropInPersistence::Lasting => format!(" --application={application}"),
+                DropInPersistence::UntilReboot => format!(" --until-forgotten={application}"),
             };
             format!(
                 "[Unit]\nAfter=litefs-py.service\n\n[Service]\nExecCondition=+{program} run-permit {permit}{option}\n"
@@ -261,7 +264,7 @@ impl Unit {
         };
         // A service with a root directory of its own has to see the permits and this program there.
         if !self.show("RootDirectory,RootImage")?.0.values().all(String::is_empty) {
-            text = format!("{text}BindReadOnlyPaths=-{PERMITS} {}\n", word(&program));
+            text = format!("{text}BindReadOnlyPaths=-{PERMITS} {}\n", quote_unit_setting(&program));
         }
         fs::create_dir_all(PERMITS)?;
         self.write_drop_in(persistence, PERMIT_DROP_IN, &text)
@@ -270,7 +273,7 @@ impl Unit {
     /// Writes one of this unit's drop-ins, and creates its directory if necessary.
     pub(super) fn write_drop_in(
         &self,
-        persistence: DropIn,
+        persistence: DropInPersistence,
         name: &str,
         text: &str,
     ) -> io::Result<()> {
@@ -284,8 +287,7 @@ impl Unit {
     /// Makes systemd load `file_name`, which is this unit's file or one of its drop-ins. A reload takes seconds on a slow
     /// machine, and each application would ask for one at boot, so it is skipped if systemd has the file already.
     /// `NeedDaemonReload` shows a changed file, but not a new drop-in. So the list of loaded files is checked too.
-    // RENAME load -> reload_unless_loaded
-    pub fn load(&self, file_name: &str) -> io::Result<()> {
+    pub fn reload_unless_loaded(&self, file_name: &str) -> io::Result<()> {
         let properties = self.show("NeedDaemonReload,FragmentPath,DropInPaths")?;
         let mut files =
             properties.get("DropInPaths").split(' ').chain([properties.get("FragmentPath")]);
@@ -299,16 +301,17 @@ impl Unit {
 
     /// Whether the unit has the lasting drop-in that checks the permit.
     pub(super) fn has_lasting_drop_in(&self) -> bool {
-        self.drop_in_path(DropIn::Lasting, PERMIT_DROP_IN).exists()
+        self.drop_in_path(DropInPersistence::Lasting, PERMIT_DROP_IN).exists()
     }
 
     /// Removes all of the guard's drop-ins for this unit.
-    // RENAME remove_drop_in -> remove_drop_ins
-    pub fn remove_drop_in(&self) {
+    pub fn remove_drop_ins(&self) {
         let paths = |persistence| {
             [PERMIT_DROP_IN, WRITES_DROP_IN].map(|name| self.drop_in_path(persistence, name))
         };
-        for path in [DropIn::UntilReboot, DropIn::Lasting].into_iter().flat_map(paths) {
+        for path in
+            [DropInPersistence::UntilReboot, DropInPersistence::Lasting].into_iter().flat_map(paths)
+        {
             // Both calls may fail: not all of the files exist, and the directory may have the user's own drop-ins.
             let _ = fs::remove_file(&path);
             if let Some(directory) = path.parent() {
@@ -343,7 +346,7 @@ impl Properties {
     /// The absolute paths of `StateDirectory`.
     pub(super) fn state_directories(&self) -> Vec<PathBuf> {
         let base = if self.get("DynamicUser") == "yes" { PRIVATE_STATE } else { "/var/lib" };
-        words(self.get("StateDirectory"))
+        split_unit_list(self.get("StateDirectory"))
             .iter()
             .map(|one| Path::new(base).join(first_path_of(one)))
             .collect()
@@ -356,8 +359,7 @@ impl Properties {
 
 /// Splits a list as `systemctl show` prints it, which quotes a word that has spaces. A backslash escapes the next
 /// character.
-// RENAME words -> split_unit_list
-pub fn words(list: &str) -> Vec<String> {
+pub fn split_unit_list(list: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
     let mut is_quoted = false;
@@ -386,7 +388,10 @@ mod tests {
 
     #[test]
     fn a_path_stays_one_word_in_a_unit_file() {
-        assert_eq!(quoted(Path::new(r#"/a b/100%/$x/"\"#)), r#""/a b/100%%/$$x/\"\\""#);
+        assert_eq!(
+            quote_unit_argument(Path::new(r#"/a b/100%/$x/"\"#)),
+            r#""/a b/100%%/$$x/\"\\""#
+        );
     }
 
     #[test]

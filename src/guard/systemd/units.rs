@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::unit::{DropIn, PERMIT_DROP_IN, Unit, WRITES_DROP_IN, systemctl};
+use super::unit::{DropInPersistence, PERMIT_DROP_IN, Unit, WRITES_DROP_IN, systemctl};
 use crate::confinement::Writable;
 use crate::health::{Condition, ConditionQuery, Stage};
 use crate::observation::{Observed, listening_ports};
@@ -61,13 +61,15 @@ impl Units {
     pub fn install(
         &self,
         application: &str,
-        persistence: DropIn,
+        persistence: DropInPersistence,
         writable: Option<&Writable>,
     ) -> io::Result<()> {
         self.all().try_for_each(|unit| unit.install_drop_in(application, persistence))?;
         self.confine(writable, persistence)?;
-        self.all().try_for_each(|unit| unit.load(PERMIT_DROP_IN))?;
-        self.all().filter(|unit| unit.is_service()).try_for_each(|unit| unit.load(WRITES_DROP_IN))
+        self.all().try_for_each(|unit| unit.reload_unless_loaded(PERMIT_DROP_IN))?;
+        self.all()
+            .filter(|unit| unit.is_service())
+            .try_for_each(|unit| unit.reload_unless_loaded(WRITES_DROP_IN))
     }
 
     /// Removes the drop-ins. It first disables the units, which would otherwise start at boot with old data.
@@ -85,7 +87,7 @@ impl Units {
             }
         }
         for unit in &units {
-            unit.remove_drop_in();
+            unit.remove_drop_ins();
         }
         if units.is_empty() { Ok(()) } else { systemctl(&["daemon-reload"]).map(drop) }
     }

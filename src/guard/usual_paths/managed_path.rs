@@ -63,7 +63,8 @@ pub struct MountPoint {
 impl ManagedPath {
     /// Whether this is the usual path of that place.
     pub fn is_for(&self, place: &Place) -> bool {
-        self.path_on_mount == place.directory && place.original.as_ref() == Some(&self.usual_path)
+        self.path_on_mount == place.path_on_mount
+            && place.usual_path.as_ref() == Some(&self.usual_path)
     }
 
     /// The mount points at which the data is shown.

@@ -65,13 +65,13 @@ pub struct UsualPaths {
 /// Shows a place from the application's directory `data` at its usual path, and hides what the machine has there. This
 /// is all that happens to the paths of an application that has no [`UsualPaths`].
 pub fn bind_without_cover(place: &Place, data: &Path) -> io::Result<()> {
-    let Some(point) = place.original.as_deref().and_then(resolve) else { return Ok(()) };
-    bind_at(&join(data, &place.directory), &point, place.is_file)
+    let Some(point) = place.usual_path.as_deref().and_then(resolve) else { return Ok(()) };
+    bind_at(&join(data, &place.path_on_mount), &point, place.is_file)
 }
 
 /// Undoes [`bind_without_cover`].
 pub fn unbind_without_cover(place: &Place) {
-    if let Some(point) = place.original.as_deref().and_then(resolve) {
+    if let Some(point) = place.usual_path.as_deref().and_then(resolve) {
         unmount_all(&point, is_bind);
     }
 }
@@ -111,7 +111,11 @@ impl UsualPaths {
     /// Where this machine's own files of a place were set aside. Returns `None` if there were none, or if they are
     /// beneath the cover.
     pub fn aside(&self, place: &Place) -> Option<&PathBuf> {
-        self.taken.iter().find(|one| one.path_on_mount == place.directory)?.set_aside_at.as_ref()
+        self.taken
+            .iter()
+            .find(|one| one.path_on_mount == place.path_on_mount)?
+            .set_aside_at
+            .as_ref()
     }
 
     /// Takes over the usual paths of these places, and gives all others back. It sets the machine's files aside and
@@ -121,10 +125,10 @@ impl UsualPaths {
         self.release_where(|one| !places.iter().any(|place| one.is_for(place)), OwnFiles::PutBack)?;
         // Record each new path before anything is renamed, so that a crash cannot leave renamed files that no list names.
         for place in places {
-            let Some(usual_path) = &place.original else { continue };
+            let Some(usual_path) = &place.usual_path else { continue };
             if !self.taken.iter().any(|one| one.is_for(place)) {
                 self.taken.push(ManagedPath {
-                    path_on_mount: place.directory.clone(),
+                    path_on_mount: place.path_on_mount.clone(),
                     usual_path: usual_path.clone(),
                     resolved: resolve(usual_path).unwrap_or_else(|| usual_path.clone()),
                     is_file: place.is_file,
@@ -227,7 +231,7 @@ mod tests {
         fs::write(directory.join("rows"), "old").unwrap();
         fs::write(&file, "old").unwrap();
         let place = |path: &PathBuf| Place {
-            original: Some(path.clone()),
+            usual_path: Some(path.clone()),
             is_file: path.is_file(),
             ..Place::new(String::new(), path.file_name().unwrap().into())
         };

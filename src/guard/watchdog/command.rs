@@ -55,7 +55,7 @@ pub(super) async fn run_release_command(
         }
         PayloadKind::Compose(project) => {
             // This lets the project's containers start, which they cannot do without the grant.
-            project.open()?;
+            project.allow_starts()?;
             let run = command.in_container(project)?;
             return tokio::process::Command::from(run).kill_on_drop(true).status().await;
         }

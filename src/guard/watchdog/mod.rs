@@ -157,7 +157,9 @@ fn watch_refusals(
     let on_refusal =
         move |refused| WatchdogEvent::Refused(one_line(&format!("{refused}"))).send(&for_thread);
     Refusals::watch(units, &launch.writable, on_refusal)
-        .inspect_err(|why| WatchdogEvent::Unwatched(Confinement::unwatched_note(why)).send(events))
+        .inspect_err(|why| {
+            WatchdogEvent::Unwatched(Confinement::unreported_refusals_note(why)).send(events)
+        })
         .ok()
 }
 

@@ -80,13 +80,15 @@ async fn until_terminate_order(orders: &mut mpsc::UnboundedReceiver<Order>, acti
 /// their control group and their permit file. That must not happen on another thread, where it could finish after the
 /// final kill, and let containers start again.
 fn permit_first_start(project: &Project, task: &Task) -> io::Result<Command> {
-    project.open()?;
+    project.allow_starts()?;
     let mut first_up = up(project);
     if matches!(task, Task::Active) {
         // The services of `--once` have a permit file of their own.
         project.permit_active_only_services()?;
     } else {
-        first_up.args(project.once.iter().map(|service| format!("--scale={service}=0")));
+        first_up.args(
+            project.active_only_services.iter().map(|service| format!("--scale={service}=0")),
+        );
     }
     Ok(first_up)
 }
@@ -98,10 +100,10 @@ async fn activate_on_order(
     guard: &std::os::unix::net::UnixStream,
 ) -> io::Result<String> {
     activation.notified().await;
-    if !project.once.is_empty() {
+    if !project.active_only_services.is_empty() {
         project.permit_active_only_services()?;
         let mut up_once = up(project);
-        up_once.arg("--no-deps").args(&project.once);
+        up_once.arg("--no-deps").args(&project.active_only_services);
         tool::output_async(up_once).await?;
     }
     WatchdogEvent::Activated.send(guard);

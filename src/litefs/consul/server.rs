@@ -120,7 +120,7 @@ impl Litefs {
         let state = self.raft.state();
         let allowed = *self.attachment.allowed.lock();
         let holder = state.lease().holder().filter(|holder| holder.node != self.node_id);
-        let Some(holder) = holder.filter(|holder| allowed == Some(holder.tenure)) else {
+        let Some(holder) = holder.filter(|holder| allowed == Some(holder.period_number)) else {
             return Reply::Value(None);
         };
         match self.tunnels.open(holder.node).await {
@@ -136,9 +136,10 @@ impl Litefs {
         let is_this_session =
             |holder: &Holder| holder.node == self.node_id && holder.session == session;
         // LiteFS was told that this session has ended, but the log still names it as the holder. It must not be revived.
-        let is_ending = self.lease.confirmation.lock().has_ended(&session)
+        let is_ending = self.local_lease.confirmation.lock().has_ended(&session)
             && lease.holder().is_some_and(is_this_session);
-        let may_write = self.cluster_admits_litefs() && self.is_eligible() && !self.is_retiring();
+        let may_write =
+            self.cluster_admits_litefs() && self.is_voting_candidate() && !self.is_retiring();
         if is_ending || !may_write || !lease.is_free_for(self.node_id, &session) {
             return Reply::Refused;
         }
@@ -149,7 +150,7 @@ impl Litefs {
         let requested_at = Instant::now();
         // If the proposal times out, LiteFS is refused, but the log may still grant the lease later. The session then stays
         // in this set, so that `release` knows that it has to end that lease.
-        self.lease.requested.lock().insert(session.clone());
+        self.local_lease.requested.lock().insert(session.clone());
         let ttl_ms = u64::try_from(self.settings.ttl.as_millis()).unwrap_or(u64::MAX);
         let node = self.node_id;
         let now_ms = unix_ms();
@@ -157,11 +158,11 @@ impl Litefs {
         match self.propose(change, within).await {
             Ok(Ok(())) => {
                 // The grant counts as the first confirmation by a quorum. Renewals are judged by its age.
-                self.lease.confirmation.lock().grant(&session, requested_at);
+                self.local_lease.confirmation.lock().grant(&session, requested_at);
                 Reply::Done
             }
             Ok(Err(_)) => {
-                self.lease.requested.lock().remove(&session);
+                self.local_lease.requested.lock().remove(&session);
                 Reply::Refused
             }
             Err(error) => {
@@ -176,7 +177,7 @@ impl Litefs {
     async fn release(&self, session: String, within: Duration) -> Reply {
         // LiteFS has stopped being primary. Update the cached status without waiting for the next poll.
         self.process.status.lock().primary = false;
-        let was_requested = self.lease.requested.lock().contains(&session);
+        let was_requested = self.local_lease.requested.lock().contains(&session);
         let state = self.raft.state();
         let holder = state.lease().holder().filter(|holder| holder.session == session);
         // A switchover passes the session on to another node, whose lease must not be ended from here.
@@ -191,7 +192,7 @@ impl Litefs {
         let decision = self.propose(change, within).await;
         // Once the log has decided, either way, the session can no longer hold the lease unnoticed.
         if decision.is_ok() {
-            self.lease.requested.lock().remove(&session);
+            self.local_lease.requested.lock().remove(&session);
         }
         if matches!(decision, Ok(Ok(()))) { Reply::Done } else { Reply::Refused }
     }

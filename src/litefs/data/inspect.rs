@@ -83,7 +83,7 @@ pub fn litefs_checksum_at(directory: &Path, database: &str, txid: Txid) -> Optio
         // The file of the next transaction names the checksum before it. A snapshot, which begins
         // at transaction 1, names none.
         if min > 1 && min == txid.0 + 1 {
-            return read_summary(&path).ok().map(|ends| ends.base);
+            return read_summary(&path).ok().map(|ends| ends.pre_apply);
         }
     }
     None
@@ -191,7 +191,7 @@ mod tests {
             files.sort();
             for pair in files.windows(2) {
                 let ends = pair.iter().map(|path| read_summary(path).unwrap()).collect::<Vec<_>>();
-                assert_eq!(ends[0].position.checksum, ends[1].base, "{pair:?}");
+                assert_eq!(ends[0].position.checksum, ends[1].pre_apply, "{pair:?}");
             }
         }
     }

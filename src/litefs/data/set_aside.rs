@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use litefs_py_base::durable;
 use litefs_py_base::{DatabaseName, Position};
-use litefs_py_store::{FileStamp, ForeignDatabase, play_back};
+use litefs_py_store::{FileStamp, ForeignDatabase, roll_back_hot_journal};
 
 /// Durably copies a database from LiteFS's data `directory` into a new directory below `aside`, and returns that one.
 /// Returns `None` if a copy at this `position` (transaction id and checksum) exists already. No transaction may be
@@ -39,7 +39,7 @@ pub fn set_litefs_aside(
         if stamps(&from)? != before {
             return Err(io::Error::other("its WAL or journal changed during the copy"));
         }
-        if let Err(error) = play_back(&to.join("database")) {
+        if let Err(error) = roll_back_hot_journal(&to.join("database")) {
             tracing::warn!(%database, %error, "cannot play back the journal; it is kept beside the copy");
         }
         fs::create_dir(to.join("ltx"))?;

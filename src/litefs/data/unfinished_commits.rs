@@ -72,7 +72,7 @@ fn finish(directory: &Path) -> Result<Option<(DatabaseName, Position)>, SqliteFi
     // each changed or truncated page out of it, and the new version in.
     let base = database.position;
     let mut checksum = base.checksum;
-    let pages = after.pages_since(end);
+    let pages = after.pages_written_after_wal_offset(end);
     let truncated = after.pages() + 1..=before.pages();
     let lock = lock_page(after.page_size());
     for pgno in pages.iter().copied().chain(truncated).filter(|pgno| *pgno != lock) {

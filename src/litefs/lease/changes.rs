@@ -18,7 +18,7 @@ use crate::calls::{ChangeCall, RenewCall, Renewal};
 use crate::error::LeaseError;
 use crate::node::Litefs;
 use litefs_py_base::clock::unix_ms;
-use litefs_py_logic::cluster::{Change, LeaseChange, Refused, SessionEnd};
+use litefs_py_logic::cluster::{Change, ChangeRefusal, LeaseChange, SessionEnd};
 use litefs_py_mesh::Call;
 
 /// The delay before a request to the leader is retried.
@@ -41,7 +41,7 @@ impl Litefs {
         &self,
         change: LeaseChange,
         within: Duration,
-    ) -> Result<Result<(), Refused>, LeaseError> {
+    ) -> Result<Result<(), ChangeRefusal>, LeaseError> {
         let on_this_node = |time_left| {
             let change = change.clone();
             async move {
@@ -85,16 +85,16 @@ impl Litefs {
     pub(crate) async fn propose_here(
         &self,
         change: LeaseChange,
-    ) -> Result<Result<(), Refused>, LeaseError> {
+    ) -> Result<Result<(), ChangeRefusal>, LeaseError> {
         // A cluster whose data belongs to the built-in engine must never have a LiteFS primary.
         if !self.cluster_admits_litefs() {
-            return Err(Refused::OtherEngine.into());
+            return Err(ChangeRefusal::OtherEngine.into());
         }
         // Only a voter may take the lease. A node that was just demoted to a learner may not know that yet.
         if let LeaseChange::Acquire { node, .. } = &change
             && !self.raft.membership().borrow().voters.contains(node)
         {
-            return Ok(Err(Refused::NotChosen));
+            return Ok(Err(ChangeRefusal::NotChosen));
         }
         // This appends any change of the cluster's state to the log, and waits for its result.
         Ok(self.raft.change_registry(Change::Lease(change)).await?)
@@ -138,7 +138,7 @@ impl Litefs {
             return Ok(false);
         }
         // This restarts the session's timeout. It returns false if the leader has already begun to end the session.
-        Ok(self.lease.renewals.lock().renew(term, session, Instant::now()))
+        Ok(self.local_lease.renewals.lock().renew(term, session, Instant::now()))
     }
 
     /// Ends this node's lease, if it has one, because LiteFS has exited or released it. `end` is the reason. Returns

@@ -53,10 +53,10 @@ impl Litefs {
                 Err(error) => Reply::Unavailable(error.to_string()),
             };
         }
-        if self.lease.confirmation.lock().has_ended(session) {
+        if self.local_lease.confirmation.lock().has_ended(session) {
             return Reply::SessionEnded;
         }
-        if self.lease.confirmation.lock().is_fresh(session, max_age, Instant::now()) {
+        if self.local_lease.confirmation.lock().is_fresh(session, max_age, Instant::now()) {
             return Reply::Renewed;
         }
         // `keep_lease` has had no confirmation for too long. Try once more, and otherwise end the session.
@@ -73,7 +73,7 @@ impl Litefs {
 
     /// Marks the session as ended, so that no later renewal revives it, and returns the reply that says so.
     pub(crate) fn mark_session_ended(&self, session: &str) -> Reply {
-        self.lease.confirmation.lock().end(session);
+        self.local_lease.confirmation.lock().end(session);
         Reply::SessionEnded
     }
 
@@ -82,7 +82,7 @@ impl Litefs {
         let requested_at = Instant::now();
         let renewed = self.renew(session, within).await?;
         if renewed {
-            self.lease.confirmation.lock().confirm(session, requested_at);
+            self.local_lease.confirmation.lock().confirm(session, requested_at);
         }
         Ok(renewed)
     }
@@ -111,7 +111,7 @@ impl Litefs {
     /// if its session has ended. Returns the pause until the next round.
     async fn renew_once(self: &Arc<Self>, holder: &Holder) -> Duration {
         let session = &holder.session;
-        if self.lease.confirmation.lock().has_ended(session) {
+        if self.local_lease.confirmation.lock().has_ended(session) {
             // Release the lease once LiteFS confirms that it has stopped writing. If its process has exited, it cannot
             // confirm that, and the task that restarts LiteFS releases the lease instead.
             let stopped =
@@ -123,13 +123,13 @@ impl Litefs {
         }
         // The lease is renewed only while LiteFS is primary, or was granted the lease a moment ago and is about to be.
         // After LiteFS has handed the lease over, the renewals therefore stop, and the lease expires if nobody takes it.
-        let granted_at = self.lease.confirmation.lock().granted_at;
+        let granted_at = self.local_lease.confirmation.lock().granted_at;
         let may_become_primary = Instant::now().duration_since(granted_at) < ACQUIRE_TIMEOUT;
         let status = self.cached_status();
         if status.running && (status.primary || may_become_primary) {
             match self.renew_and_record(session, timing::answer(self.settings.ttl)).await {
                 Ok(true) => {}
-                Ok(false) => self.lease.confirmation.lock().end(session),
+                Ok(false) => self.local_lease.confirmation.lock().end(session),
                 Err(error) => {
                     tracing::debug!(why = error.to_string(), "cannot renew the lease yet");
                 }

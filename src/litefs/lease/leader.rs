@@ -60,7 +60,7 @@ pub async fn watch_lease(litefs: Arc<Litefs>) {
     loop {
         applied.mark_unchanged();
         if checked.elapsed() > PAUSE_MIN {
-            litefs.lease.renewals.lock().restart();
+            litefs.local_lease.renewals.lock().restart();
         }
         if let Some(term) = litefs.leading_term() {
             if vacancy.term != term {
@@ -98,7 +98,7 @@ impl Litefs {
         vacancy.since = None;
         vacancy.chosen_at = None;
         let silence_max = timing::lost(Duration::from_millis(holder.ttl_ms));
-        let overdue = self.lease.renewals.lock().end_if_overdue(
+        let overdue = self.local_lease.renewals.lock().end_if_overdue(
             vacancy.term,
             &holder.session,
             silence_max,
@@ -149,7 +149,7 @@ impl Litefs {
                     return;
                 }
                 // `asked` would name whoever has requested a switchover.
-                let change = LeaseChange::Choose { node, asked: None };
+                let change = LeaseChange::Choose { node, requested_by: None };
                 match self.propose(change, COMMIT_TIMEOUT).await {
                     Ok(Ok(())) => {
                         vacancy.warned = None;

@@ -131,14 +131,14 @@ async fn wait_until_current(litefs: &Litefs) {
             && litefs.is_ready()
         {
             match &wanted {
-                Some((tenure, positions)) if *tenure == holder.tenure => {
+                Some((tenure, positions)) if *tenure == holder.period_number => {
                     if holds_all_of(&litefs.cached_status().positions, positions) {
                         return;
                     }
                 }
                 _ => {
                     let positions = litefs.positions_of(holder.node, STATUS_TIMEOUT).await;
-                    wanted = positions.ok().map(|positions| (holder.tenure, positions));
+                    wanted = positions.ok().map(|positions| (holder.period_number, positions));
                 }
             }
         }

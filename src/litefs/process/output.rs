@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 
-use super::watchdog::SILENT;
+use super::watchdog::EXIT_DAEMON_SILENT;
 use crate::node::Litefs;
 
 /// Longer lines are split.
@@ -98,7 +98,9 @@ pub fn explain_exit_code(code: i32) -> String {
                databases are compared with the primary's before it continues"
                 .to_owned()
         }
-        SILENT => "its guard ended it, because this daemon was paused or hung".to_owned(),
+        EXIT_DAEMON_SILENT => {
+            "its guard ended it, because this daemon was paused or hung".to_owned()
+        }
         code if code > 128 => format!("signal {} ended it", code - 128),
         code => format!("exit code {code}"),
     }
@@ -128,6 +130,6 @@ mod tests {
         assert!(explain_exit_code(99).contains("could not be applied"));
         assert!(explain_exit_code(137).contains("signal 9"));
         assert!(explain_exit_code(2).contains("configuration"));
-        assert!(explain_exit_code(SILENT).contains("paused"));
+        assert!(explain_exit_code(EXIT_DAEMON_SILENT).contains("paused"));
     }
 }

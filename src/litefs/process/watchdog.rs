@@ -33,8 +33,7 @@ pub const TERMINATE: u8 = b'T';
 pub const KILL: u8 = b'K';
 
 /// The watchdog's exit code when it has killed LiteFS because the daemon was silent or gone. `timeout(1)` uses the same.
-// RENAME SILENT -> EXIT_DAEMON_SILENT
-pub const SILENT: i32 = 124;
+pub const EXIT_DAEMON_SILENT: i32 = 124;
 
 /// Runs `command`, and kills it if standard input ends or has no byte for the time `silence`. Returns the command's exit
 /// code, 128 plus the number of the signal that ended it, or [`EXIT_DAEMON_SILENT`]. While the command runs, `pid_file` has its
@@ -44,8 +43,7 @@ pub const SILENT: i32 = 124;
 ///
 /// # Errors
 /// The command could not be started or watched.
-// RENAME run_guard -> run_watchdog
-pub fn run_guard(command: &[OsString], pid_file: &Path, silence: Duration) -> io::Result<i32> {
+pub fn run_watchdog(command: &[OsString], pid_file: &Path, silence: Duration) -> io::Result<i32> {
     let mut child = child_command(command)?.stdin(Stdio::null()).spawn()?;
     let watched = watch(&mut child, pid_file, silence);
     if watched.is_err() {
@@ -56,7 +54,7 @@ pub fn run_guard(command: &[OsString], pid_file: &Path, silence: Duration) -> io
     let _ = std::fs::remove_file(pid_file);
     let has_lost_daemon = watched?;
     if has_lost_daemon {
-        return Ok(SILENT);
+        return Ok(EXIT_DAEMON_SILENT);
     }
     Ok(exit_code(status))
 }

@@ -66,14 +66,14 @@ pub fn import_config(
     // Expand the environment variables. An unset one would silently become empty, so it is refused.
     let mut text = text.to_owned();
     if options.expand_env {
-        for name in text::unset(&text, &variable) {
+        for name in text::missing_variables(&text, &variable) {
             let why = "this environment variable is not set; give it the value that LiteFS has, which may be empty";
             conversion.refuse(&format!("${name}"), why);
         }
         text = text::expand(&text, &variable, &mut Vec::new());
     }
     // The file is empty apart from comments and YAML's document markers.
-    if litefs_py_base::text::lines(&text).all(|line| line == "---") {
+    if litefs_py_base::text::content_lines(&text).all(|line| line == "---") {
         conversion
             .refuse("fuse.dir", "the file has no settings; name the litefs.yml that LiteFS reads");
     }

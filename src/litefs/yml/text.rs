@@ -38,8 +38,7 @@ pub fn expand(text: &str, env: &dyn Fn(&str) -> Option<String>, unset: &mut Vec<
 }
 
 /// Lists the variables that the text uses and that are not set, apart from those in YAML comments.
-// RENAME unset -> missing_variables
-pub fn unset(text: &str, env: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
+pub fn missing_variables(text: &str, env: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
     let mut unset = Vec::new();
     for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
         // The expansion is only done for what it adds to `unset`.

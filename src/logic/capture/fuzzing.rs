@@ -127,7 +127,7 @@ pub fn wal(bytes: &[u8]) {
             return;
         }
         let before = committed(&file).map_or(0, |tip| tip.frame);
-        let event = capture.write(&file.as_slice(), offset, &data);
+        let event = capture.on_write(&file.as_slice(), offset, &data);
         let Ok(event) = event else { continue };
         let mut after = file.clone();
         write(&mut after, offset, &data);

@@ -174,8 +174,7 @@ impl WalCapture {
     }
 
     /// Decides what a write means, before it is carried out. `wal` holds what was written before it.
-    // RENAME write -> on_write
-    pub fn write(
+    pub fn on_write(
         &mut self,
         wal: &dyn ReadAt,
         offset: u64,

@@ -31,8 +31,7 @@ pub enum Change {
         expires: u64,
         /// The role of the node that joins: voter or learner.
         #[serde(rename = "part")]
-        // RENAME part -> role
-        part: IntendedRole,
+        role: IntendedRole,
         /// The proposer's time, in seconds since 1970.
         now: u64,
     },
@@ -58,24 +57,20 @@ pub enum Change {
     },
     /// Replaces the certificate authority.
     #[serde(rename = "Certify")]
-    // RENAME Certify -> ReplaceAuthority
-    Certify(Authority),
+    ReplaceAuthority(Authority),
     /// Changes the lease that names the primary if LiteFS is the cluster's engine.
     Lease(LeaseChange),
     /// Announces that the next transaction of a database has all of its pages in a new size.
     #[serde(rename = "Resize")]
-    // RENAME Resize -> SetPageSize
-    Resize(Resize),
+    SetPageSize(Resize),
     /// Changes an application.
     Application(ApplicationChange),
     /// Adds, moves or removes the witness, which decides which of two nodes may continue alone.
     #[serde(rename = "Witness")]
-    // RENAME Witness -> SetWitness
-    Witness(Option<WitnessRegistration>),
+    SetWitness(Option<WitnessRegistration>),
     /// Raises the cluster's version. It is proposed only while every member runs a release that knows that version.
     #[serde(rename = "Raise")]
-    // RENAME Raise -> RaiseVersion
-    Raise {
+    RaiseVersion {
         version: ClusterVersion,
         /// The settings, webhook cursors, backup claims and approvals, which a cluster of version 4 keeps in files
         /// beside the log. They enter the state here. A cluster of any later version ignores this field.
@@ -87,8 +82,7 @@ pub enum Change {
     Cursors(Cursors),
     /// Adds the random numbers that leaders write into the backup, by which the cluster recognises it as its own.
     #[serde(rename = "Claims")]
-    // RENAME Claims -> AddBackupClaims
-    Claims(BackupClaims),
+    AddBackupClaims(BackupClaims),
     /// Replaces the approval of an application, which names the *definition* (options, files and images) that the
     /// machines may run. It is refused unless its revision is one above the present one. Only root can request it.
     Approve {
@@ -110,18 +104,18 @@ impl Change {
             // In version 4, settings and the like are in files. `RaiseVersion` would overwrite these changes with them.
             Self::Settings(_)
             | Self::Cursors(_)
-            | Self::Claims(_)
+            | Self::AddBackupClaims(_)
             | Self::Approve { .. }
             | Self::Engine(_) => ClusterVersion::V5,
             Self::CreateToken { .. }
             | Self::RevokeToken { .. }
             | Self::Admit { .. }
             | Self::Register { .. }
-            | Self::Certify(_)
+            | Self::ReplaceAuthority(_)
             | Self::Lease(_)
-            | Self::Resize(_)
-            | Self::Witness(_)
-            | Self::Raise { .. } => ClusterVersion::V4,
+            | Self::SetPageSize(_)
+            | Self::SetWitness(_)
+            | Self::RaiseVersion { .. } => ClusterVersion::V4,
         }
     }
 }
@@ -139,8 +133,7 @@ pub struct Resize {
 
 /// Why the state machine has refused a [`Change`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
-// RENAME Refused -> ChangeRefusal
-pub enum Refused {
+pub enum ChangeRefusal {
     #[error("a token with this id already exists")]
     TokenExists,
     #[error(

@@ -108,8 +108,7 @@ impl Command {
     /// Returns the transaction of a `Commit` or a `RecordsAndCommit`. Unlike those of a bundle, it can have a staged
     /// payload or create a database.
     #[must_use]
-    // RENAME commit -> single_commit
-    pub fn commit(&self) -> Option<&Commit> {
+    pub fn single_commit(&self) -> Option<&Commit> {
         match self {
             Command::Commit(commit) | Command::RecordsAndCommit { commit, .. } => Some(commit),
             _ => None,

@@ -193,7 +193,7 @@ mod tests {
     fn state() -> State {
         let mut state = State::default();
         let id = |sequence| TransactionId { node: NodeId(2), boot: Boot(3), sequence };
-        state.apply(
+        state.apply_command(
             EntryId { term: 4, index: 300 },
             &Command::Commit(Commit {
                 id: id(1),
@@ -206,7 +206,7 @@ mod tests {
                 payload: Payload::Inline(Bytes::new()),
             }),
         );
-        state.apply(EntryId { term: 4, index: 301 }, &Command::Abandon { id: id(2) });
+        state.apply_command(EntryId { term: 4, index: 301 }, &Command::Abandon { id: id(2) });
         state
     }
 
@@ -243,10 +243,10 @@ mod tests {
             id: "ab".into(),
             secret_sha256: [1; 32],
             expires: 300,
-            part: IntendedRole::Learner,
+            role: IntendedRole::Learner,
             now: 1,
         };
-        state.change(EntryId { term: 4, index: 302 }, &token).unwrap();
+        state.apply_change(EntryId { term: 4, index: 302 }, &token).unwrap();
         let admit = Change::Admit {
             token: "ab".into(),
             key_sha256: [2; 32],
@@ -255,12 +255,14 @@ mod tests {
             address: "h:1".into(),
             now: 2,
         };
-        state.change(EntryId { term: 4, index: 303 }, &admit).unwrap();
+        state.apply_change(EntryId { term: 4, index: 303 }, &admit).unwrap();
         let root =
             |name: &str| RootCertificate { certificate_pem: name.into(), key_pem: "k".into() };
         let rotation = Some(Rotation::Spreading { next: root("b") });
         let authority = Authority { signs: root("a"), rotation };
-        state.change(EntryId { term: 4, index: 304 }, &Change::Certify(authority)).unwrap();
+        state
+            .apply_change(EntryId { term: 4, index: 304 }, &Change::ReplaceAuthority(authority))
+            .unwrap();
         assert_eq!(State::decode(&VERSION_2), Ok(state.clone()));
         // Missing or extra bytes are noticed even if the checksum is correct.
         let body = &VERSION_2[HEADER..];
@@ -289,7 +291,7 @@ mod tests {
         let session = || "s".to_owned();
         let changes = [
             LeaseChange::Identify { cluster_id: "LFSC".into() },
-            LeaseChange::Choose { node: NodeId(1), asked: None },
+            LeaseChange::Choose { node: NodeId(1), requested_by: None },
             LeaseChange::Acquire { node: NodeId(1), session: session(), ttl_ms: 3000, now_ms: 5 },
             LeaseChange::End {
                 node: NodeId(1),
@@ -297,12 +299,12 @@ mod tests {
                 end: SessionEnd::Died,
                 now_ms: 6,
             },
-            LeaseChange::Choose { node: NodeId(2), asked: Some("n".into()) },
+            LeaseChange::Choose { node: NodeId(2), requested_by: Some("n".into()) },
             LeaseChange::Acquire { node: NodeId(2), session: session(), ttl_ms: 3000, now_ms: 7 },
-            LeaseChange::Choose { node: NodeId(1), asked: Some("m".into()) },
+            LeaseChange::Choose { node: NodeId(1), requested_by: Some("m".into()) },
         ];
         for (index, change) in (302..).zip(changes) {
-            state.change(EntryId { term: 4, index }, &Change::Lease(change)).unwrap();
+            state.apply_change(EntryId { term: 4, index }, &Change::Lease(change)).unwrap();
         }
         assert_eq!(State::decode(&VERSION_3), Ok(state.clone()));
         let body = &VERSION_3[HEADER..];
@@ -310,7 +312,7 @@ mod tests {
             assert!(State::decode(&sealed_as(3, &body[..len])).is_err(), "cut at {len}");
         }
         state
-            .change(
+            .apply_change(
                 EntryId { term: 4, index: 310 },
                 &Change::Lease(LeaseChange::End {
                     node: NodeId(2),
@@ -339,7 +341,7 @@ mod tests {
         let witness =
             crate::cluster::WitnessRegistration { id: 7, address: "w:1".into(), token: "t".into() };
         let without = state.clone();
-        state.change(state.applied(), &Change::Witness(Some(witness))).unwrap();
+        state.apply_change(state.applied(), &Change::SetWitness(Some(witness))).unwrap();
         let State { databases, verdicts, applied, registry, lease, applications, .. } = &state;
         let format_6 = (databases, verdicts, applied, registry, lease, applications);
         let format_6 = postcard::to_vec(&(format_6, &state.witness, &state.batches)).unwrap();
@@ -354,7 +356,7 @@ mod tests {
     fn the_version_is_stored_and_never_falls() {
         let mut state = state();
         let leaving = Change::Register { node: NodeId(2), record: Node::leaving("n".into()) };
-        state.change(state.applied(), &leaving).unwrap();
+        state.apply_change(state.applied(), &leaving).unwrap();
         let registry = [1, 2, 1, b'n', 0, 0, 0, 0];
         let before = state.encode();
         assert_eq!((state.version(), before[11]), (ClusterVersion::V4, 7));
@@ -363,7 +365,10 @@ mod tests {
 
         for version in [ClusterVersion::V5, ClusterVersion::V4] {
             state
-                .change(state.applied(), &Change::Raise { version, imported: Box::default() })
+                .apply_change(
+                    state.applied(),
+                    &Change::RaiseVersion { version, imported: Box::default() },
+                )
                 .unwrap();
             assert_eq!((state.version(), state.encode()[11]), (ClusterVersion::V5, 7));
             assert_eq!(State::decode(&state.encode()), Ok(state.clone()));

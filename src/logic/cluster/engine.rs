@@ -10,7 +10,7 @@
 //!   That is the one that an entry has recorded, and until then the only one that has been used. Without this, members
 //!   with different engines each acknowledge commits that the others never see.
 
-use super::{Lease, Refused, State};
+use super::{ChangeRefusal, Lease, State};
 use litefs_py_base::ClusterVersion;
 use litefs_py_base::EngineKind;
 
@@ -67,9 +67,9 @@ impl State {
     }
 
     /// Applies the entry that records the engine. It is refused if the cluster is known to have the other one.
-    pub(super) fn record_engine(&mut self, engine: EngineKind) -> Result<(), Refused> {
+    pub(super) fn record_engine(&mut self, engine: EngineKind) -> Result<(), ChangeRefusal> {
         if self.engine().known().is_some_and(|known| known != engine) {
-            return Err(Refused::OtherEngine);
+            return Err(ChangeRefusal::OtherEngine);
         }
         self.engine = Some(engine);
         Ok(())
@@ -86,18 +86,21 @@ mod tests {
     use litefs_py_base::{Boot, Checksum, DatabaseName, NodeId, Position, TransactionId, Txid};
 
     fn change(state: &mut State, change: &Change) -> bool {
-        state.change(state.applied(), change).is_ok()
+        state.apply_change(state.applied(), change).is_ok()
     }
 
     fn raise(state: &mut State) {
-        change(state, &Change::Raise { version: ClusterVersion::V5, imported: Box::default() });
+        change(
+            state,
+            &Change::RaiseVersion { version: ClusterVersion::V5, imported: Box::default() },
+        );
     }
 
     /// Whether the log accepts an entry of this engine.
     fn writes(state: &mut State, engine: EngineKind) -> bool {
         let node = NodeId(1);
         if engine == Litefs {
-            return change(state, &Change::Lease(LeaseChange::Choose { node, asked: None }));
+            return change(state, &Change::Lease(LeaseChange::Choose { node, requested_by: None }));
         }
         let sequence = state.last_transaction_of(node).map_or(1, |last| last.sequence + 1);
         let commit = Command::Commit(Commit {
@@ -110,7 +113,7 @@ mod tests {
             pages: 1,
             payload: Payload::Inline(Bytes::new()),
         });
-        matches!(state.apply(state.applied(), &commit), Effect::Accepted { .. })
+        matches!(state.apply_command(state.applied(), &commit), Effect::Accepted { .. })
     }
 
     #[test]

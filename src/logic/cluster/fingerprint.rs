@@ -53,7 +53,7 @@ impl Digests {
         };
         // The first XOR takes the old digests out, and the second one puts the new ones in.
         self.digest ^= digest_of_named(state);
-        let effect = state.apply(entry, command);
+        let effect = state.apply_command(entry, command);
         self.digest ^= digest_of_named(state);
         effect
     }
@@ -110,8 +110,7 @@ impl Positions {
 
     /// Names the databases in which two nodes with different fingerprints may have diverged. These are the ones whose
     /// difference cannot be explained by one node being behind or, if there is none, all that differ.
-    // RENAME differences -> suspect_databases
-    pub fn differences(&self, other: &Self) -> Vec<DatabaseName> {
+    pub fn suspect_databases(&self, other: &Self) -> Vec<DatabaseName> {
         let [earlier, later] =
             if self.index <= other.index { [self, other] } else { [other, self] };
         let names: BTreeSet<_> = self.databases.keys().chain(other.databases.keys()).collect();
@@ -197,7 +196,7 @@ mod tests {
 
         fn differences(&self, other: &Self) -> String {
             let names = Positions::from_state(&self.state)
-                .differences(&Positions::from_state(&other.state));
+                .suspect_databases(&Positions::from_state(&other.state));
             names.iter().map(DatabaseName::as_str).collect()
         }
     }

@@ -28,7 +28,7 @@ fn check(bytes: &[u8]) {
         let after = state.applied().index.saturating_add(1);
         for (number, command) in commands().iter().enumerate() {
             let index = after.saturating_add(number as u64);
-            let verdict = state.apply(EntryId { term: u64::MAX, index }, command).verdict();
+            let verdict = state.apply_command(EntryId { term: u64::MAX, index }, command).verdict();
             assert!(state.verdict(command.id()).is_none_or(|kept| kept == verdict));
         }
     }
@@ -65,28 +65,28 @@ pub fn states() -> Vec<Vec<u8>> {
     let mut state = State::default();
     let mut seeds = Vec::new();
     for (number, command) in commands().iter().enumerate() {
-        state.apply(EntryId { term: 1, index: 7 + number as u64 }, command);
+        state.apply_command(EntryId { term: 1, index: 7 + number as u64 }, command);
         seeds.push(state.encode().split_off(16));
     }
     let change = Change::CreateToken {
         id: "ab".into(),
         secret_sha256: [1; 32],
         expires: 9,
-        part: IntendedRole::Learner,
+        role: IntendedRole::Learner,
         now: 1,
     };
     // The state is a useful seed even if the change is refused.
-    let _ = state.change(EntryId { term: 1, index: 70 }, &change);
+    let _ = state.apply_change(EntryId { term: 1, index: 70 }, &change);
     seeds.push(state.encode().split_off(16));
     let node = NodeId(2);
     let lease = [
         LeaseChange::Identify { cluster_id: "LFSC".into() },
-        LeaseChange::Choose { node, asked: Some("n2".into()) },
+        LeaseChange::Choose { node, requested_by: Some("n2".into()) },
         LeaseChange::Acquire { node, session: "s".into(), ttl_ms: 3000, now_ms: 7 },
         LeaseChange::End { node: NodeId(2), session: "s".into(), end: SessionEnd::Died, now_ms: 8 },
     ];
     for (index, change) in (71..).zip(lease) {
-        let _ = state.change(EntryId { term: 1, index }, &Change::Lease(change));
+        let _ = state.apply_change(EntryId { term: 1, index }, &Change::Lease(change));
         seeds.push(state.encode().split_off(16));
     }
     seeds

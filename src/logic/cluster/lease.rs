@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use super::Refused;
+use super::ChangeRefusal;
 use litefs_py_base::NodeId;
 use litefs_py_base::history::Cause;
 
@@ -38,8 +38,7 @@ pub enum LeaseChange {
         node: NodeId,
         /// The name of whoever requested this node, if anybody did.
         #[serde(rename = "asked")]
-        // RENAME asked -> requested_by
-        asked: Option<String>,
+        requested_by: Option<String>,
     },
     /// Takes the lease for the chosen node, or for the node to which the holder gave its session.
     Acquire {
@@ -76,8 +75,7 @@ pub struct Holder {
     pub ttl_ms: u64,
     /// The number of the holder's [`PrimaryPeriod`]. It increases each time that a node takes the lease.
     #[serde(rename = "tenure")]
-    // RENAME tenure -> period_number
-    pub tenure: u64,
+    pub period_number: u64,
 }
 
 /// The node that may take the lease.
@@ -86,8 +84,7 @@ pub struct Chosen {
     pub node: NodeId,
     /// The name of whoever requested this node, if anybody did.
     #[serde(rename = "asked")]
-    // RENAME asked -> requested_by
-    pub asked: Option<String>,
+    pub requested_by: Option<String>,
 }
 
 /// The time since the last holder's session has ended, during which the lease is free.
@@ -111,8 +108,7 @@ pub struct PrimaryPeriod {
     pub end: Option<SessionEnd>,
     /// The name of whoever requested this node, if anybody did.
     #[serde(rename = "asked")]
-    // RENAME asked -> requested_by
-    pub asked: Option<String>,
+    pub requested_by: Option<String>,
     /// How long the lease had been free.
     pub vacant_ms: u64,
 }
@@ -124,7 +120,7 @@ impl PrimaryPeriod {
         match (self.before, self.end) {
             (None, _) => Cause::First,
             (Some(_), None) => Cause::Switchover,
-            (Some(_), Some(_)) if self.asked.is_some() => Cause::Switchover,
+            (Some(_), Some(_)) if self.requested_by.is_some() => Cause::Switchover,
             (Some(_), Some(SessionEnd::Died)) => Cause::Died,
             (Some(_), Some(SessionEnd::Expired | SessionEnd::Hung)) => Cause::Silent,
             (Some(_), Some(SessionEnd::Released)) => Cause::Stopped,
@@ -184,22 +180,22 @@ impl Lease {
     }
 
     /// Applies a change, with the same result on every node. A refused change has no effect.
-    pub(super) fn change(&mut self, change: &LeaseChange) -> Result<(), Refused> {
+    pub(super) fn change(&mut self, change: &LeaseChange) -> Result<(), ChangeRefusal> {
         match change {
             LeaseChange::Identify { cluster_id } => {
                 check_length(cluster_id)?;
                 match &self.cluster_id {
                     None => self.cluster_id = Some(cluster_id.clone()),
                     Some(known) if known == cluster_id => {}
-                    Some(_) => return Err(Refused::OtherCluster),
+                    Some(_) => return Err(ChangeRefusal::OtherCluster),
                 }
                 Ok(())
             }
-            LeaseChange::Choose { node, asked } => {
+            LeaseChange::Choose { node, requested_by: asked } => {
                 if let Some(asked) = asked {
                     check_length(asked)?;
                 }
-                self.chosen = Some(Chosen { node: *node, asked: asked.clone() });
+                self.chosen = Some(Chosen { node: *node, requested_by: asked.clone() });
                 Ok(())
             }
             LeaseChange::Acquire { node, session, ttl_ms, now_ms } => {
@@ -208,7 +204,8 @@ impl Lease {
             LeaseChange::End { node, session, end, now_ms } => {
                 let is_this_session =
                     |holder: &mut Holder| holder.node == *node && holder.session == *session;
-                let holder = self.holder.take_if(is_this_session).ok_or(Refused::SessionUnknown)?;
+                let holder =
+                    self.holder.take_if(is_this_session).ok_or(ChangeRefusal::SessionUnknown)?;
                 self.chosen = None;
                 self.vacancy = Some(Vacancy { before: holder.node, end: *end, since_ms: *now_ms });
                 Ok(())
@@ -223,11 +220,11 @@ impl Lease {
         session: &str,
         ttl_ms: u64,
         now_ms: u64,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), ChangeRefusal> {
         check_length(session)?;
         if !self.is_free_for(node, session) {
             let held = self.holder.is_some();
-            return Err(if held { Refused::LeaseHeld } else { Refused::NotChosen });
+            return Err(if held { ChangeRefusal::LeaseHeld } else { ChangeRefusal::NotChosen });
         }
         let handed_over_by = self.holder.as_ref().map(|holder| holder.node);
         if handed_over_by == Some(node) {
@@ -247,15 +244,15 @@ impl Lease {
             since_ms: now_ms,
             before: handed_over_by.or(vacancy.as_ref().map(|vacancy| vacancy.before)),
             end: vacancy.map(|vacancy| vacancy.end),
-            asked: choice.and_then(|chosen| chosen.asked),
+            requested_by: choice.and_then(|chosen| chosen.requested_by),
             vacant_ms,
         });
         while self.history.len() > HISTORY_MAX {
             self.history.pop_front();
         }
         let session = session.to_owned();
-        self.holder = Some(Holder { node, session, ttl_ms, tenure: self.primary_count });
-        self.chosen = Some(Chosen { node, asked: None });
+        self.holder = Some(Holder { node, session, ttl_ms, period_number: self.primary_count });
+        self.chosen = Some(Chosen { node, requested_by: None });
         Ok(())
     }
 
@@ -265,14 +262,14 @@ impl Lease {
         self.history.len() <= HISTORY_MAX
             && numbers.is_sorted()
             && self.history.back().map_or(0, |last| last.number) == self.primary_count
-            && self.holder.as_ref().is_none_or(|holder| holder.tenure == self.primary_count)
+            && self.holder.as_ref().is_none_or(|holder| holder.period_number == self.primary_count)
             && (self.holder.is_none() || self.vacancy.is_none())
     }
 }
 
 /// Limits the length of text that a node can put into the state.
-fn check_length(text: &str) -> Result<(), Refused> {
-    if text.len() <= TEXT_MAX { Ok(()) } else { Err(Refused::TooLong) }
+fn check_length(text: &str) -> Result<(), ChangeRefusal> {
+    if text.len() <= TEXT_MAX { Ok(()) } else { Err(ChangeRefusal::TooLong) }
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ mod write_locks;
 
 pub use authority::{Authority, RootCertificate, Rotation};
 pub use batches::{Batch, LastRecord, LoggedBatch, Marks, ReceivedBatches};
-pub use change::{Change, Refused, Resize};
+pub use change::{Change, ChangeRefusal, Resize};
 pub use claims::{BackupClaim, BackupClaims};
 pub use command::{Command, Commit, Payload, Refusal, Verdict};
 pub use engine::ClusterEngine;
@@ -52,6 +52,6 @@ pub use settings::{Cursors, Imported, Setting, Settings, WitnessRegistration};
 pub use state::{DatabaseState, Effect, State};
 pub use verdicts::KEPT_VERDICTS;
 pub use write_locks::{
-    Action, CRASH_RETURN_TIME, LockReportAnswer, RESERVATION, RETURN_TIME, Ticket, WriteLocks,
-    WriteLocksStatus,
+    Action, CRASH_RESTART_GRACE, LockReportAnswer, PLANNED_RESTART_GRACE, RESERVATION, Ticket,
+    WriteLocks, WriteLocksStatus,
 };

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Authority, Change, Refused};
+use super::{Authority, Change, ChangeRefusal};
 use litefs_py_base::NodeId;
 
 /// How many seconds a token is remembered after it expires, so that a late node can be told why it is refused.
@@ -43,20 +43,19 @@ pub struct Node {
     /// The `host:port` at which other nodes reach it. It is empty for a node that is leaving.
     pub address: String,
     /// The role that the node should have.
-    // RENAME part -> role
-    pub part: IntendedRole,
+    pub role: IntendedRole,
 }
 
 impl Node {
     #[must_use]
     pub fn leaving(name: String) -> Self {
-        Self { name, address: String::new(), part: IntendedRole::Leaving }
+        Self { name, address: String::new(), role: IntendedRole::Leaving }
     }
 
     /// Whether the node is neither leaving nor removed.
     #[must_use]
     pub fn stays(&self) -> bool {
-        matches!(self.part, IntendedRole::Voter | IntendedRole::Learner)
+        matches!(self.role, IntendedRole::Voter | IntendedRole::Learner)
     }
 }
 
@@ -70,12 +69,12 @@ impl From<StoredNode> for Node {
         if address.is_empty() && role != IntendedRole::Removed {
             return Self::leaving(name);
         }
-        Self { name, address, part: role }
+        Self { name, address, role }
     }
 }
 
 impl From<Node> for StoredNode {
-    fn from(Node { name, address, part }: Node) -> Self {
+    fn from(Node { name, address, role: part }: Node) -> Self {
         Self(name, address, if part == IntendedRole::Leaving { IntendedRole::Voter } else { part })
     }
 }
@@ -88,8 +87,7 @@ pub struct Token {
     pub expires: u64,
     /// The role that the new node gets.
     #[serde(rename = "part")]
-    // RENAME part -> role
-    pub part: IntendedRole,
+    pub role: IntendedRole,
     pub state: TokenState,
 }
 
@@ -133,7 +131,7 @@ impl Registry {
     /// Returns the role that a node should have, if one was ever recorded.
     #[must_use]
     pub fn intended_role(&self, node: NodeId) -> Option<IntendedRole> {
-        self.nodes.get(&node).map(|node| node.part)
+        self.nodes.get(&node).map(|node| node.role)
     }
 
     /// Returns the nodes that should be learners. That excludes a node that will vote, and only has to catch up first.
@@ -141,7 +139,7 @@ impl Registry {
     pub fn learners(&self) -> BTreeSet<NodeId> {
         self.nodes
             .iter()
-            .filter(|(_, node)| node.part == IntendedRole::Learner)
+            .filter(|(_, node)| node.role == IntendedRole::Learner)
             .map(|(id, _)| *id)
             .collect()
     }
@@ -155,30 +153,30 @@ impl Registry {
 
     /// Applies a change, with the same result on every node. A refused change has no effect, except that `CreateToken`
     /// always drops the tokens that expired long ago.
-    pub(super) fn change(&mut self, change: &Change) -> Result<(), Refused> {
+    pub(super) fn change(&mut self, change: &Change) -> Result<(), ChangeRefusal> {
         match change {
-            Change::CreateToken { id, secret_sha256, expires, part, now } => {
+            Change::CreateToken { id, secret_sha256, expires, role: part, now } => {
                 self.tokens
                     .retain(|_, token| token.expires.saturating_add(TOKEN_RETENTION_SECS) > *now);
                 if self.tokens.contains_key(id) {
-                    return Err(Refused::TokenExists);
+                    return Err(ChangeRefusal::TokenExists);
                 }
                 if self.tokens.len() >= TOKENS_MAX {
-                    return Err(Refused::TooManyTokens);
+                    return Err(ChangeRefusal::TooManyTokens);
                 }
                 let token = Token {
                     secret_sha256: *secret_sha256,
                     expires: *expires,
-                    part: *part,
+                    role: *part,
                     state: TokenState::Unused,
                 };
                 self.tokens.insert(id.clone(), token);
                 Ok(())
             }
             Change::RevokeToken { id } => {
-                let token = self.tokens.get_mut(id).ok_or(Refused::TokenUnknown)?;
+                let token = self.tokens.get_mut(id).ok_or(ChangeRefusal::TokenUnknown)?;
                 match token.state {
-                    TokenState::Used { .. } => Err(Refused::TokenUsed),
+                    TokenState::Used { .. } => Err(ChangeRefusal::TokenUsed),
                     TokenState::Unused | TokenState::Revoked => {
                         token.state = TokenState::Revoked;
                         Ok(())
@@ -190,18 +188,18 @@ impl Registry {
             }
             Change::Register { node, record } => {
                 if self.is_name_taken(*node, &record.name) {
-                    return Err(Refused::NameTaken);
+                    return Err(ChangeRefusal::NameTaken);
                 }
                 // A removed node cannot come back under its old number.
                 if self.intended_role(*node) == Some(IntendedRole::Removed)
-                    && record.part != IntendedRole::Removed
+                    && record.role != IntendedRole::Removed
                 {
-                    return Err(Refused::NumberTaken);
+                    return Err(ChangeRefusal::NumberTaken);
                 }
                 self.nodes.insert(*node, record.clone());
                 Ok(())
             }
-            Change::Certify(authority) => {
+            Change::ReplaceAuthority(authority) => {
                 self.authority = Some(authority.clone());
                 Ok(())
             }
@@ -219,25 +217,25 @@ impl Registry {
         name: &str,
         address: &str,
         now: u64,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), ChangeRefusal> {
         let is_name_taken = self.is_name_taken(node, name);
-        let token = self.tokens.get_mut(id).ok_or(Refused::TokenUnknown)?;
+        let token = self.tokens.get_mut(id).ok_or(ChangeRefusal::TokenUnknown)?;
         match token.state {
-            TokenState::Used { .. } => return Err(Refused::TokenUsed),
-            TokenState::Revoked => return Err(Refused::TokenRevoked),
-            TokenState::Unused if token.expires <= now => return Err(Refused::TokenExpired),
+            TokenState::Used { .. } => return Err(ChangeRefusal::TokenUsed),
+            TokenState::Revoked => return Err(ChangeRefusal::TokenRevoked),
+            TokenState::Unused if token.expires <= now => return Err(ChangeRefusal::TokenExpired),
             TokenState::Unused => {}
         }
         if is_name_taken {
-            return Err(Refused::NameTaken);
+            return Err(ChangeRefusal::NameTaken);
         }
         if self.nodes.contains_key(&node) {
-            return Err(Refused::NumberTaken);
+            return Err(ChangeRefusal::NumberTaken);
         }
         token.state = TokenState::Used { node, key_sha256 };
         let name = name.to_owned();
         let address = address.to_owned();
-        self.nodes.insert(node, Node { name, address, part: token.part });
+        self.nodes.insert(node, Node { name, address, role: token.role });
         Ok(())
     }
 
@@ -245,7 +243,7 @@ impl Registry {
     fn is_name_taken(&self, node: NodeId, name: &str) -> bool {
         self.nodes.iter().any(|(id, other)| {
             *id != node
-                && other.part != IntendedRole::Removed
+                && other.role != IntendedRole::Removed
                 && other.name.eq_ignore_ascii_case(name)
         })
     }

@@ -40,7 +40,7 @@ use super::applications::{ApplicationChange, Applications, with_histories};
 use super::batches::{Batches, LoggedBatch};
 use super::verdicts::NodeVerdicts;
 use super::{
-    BackupClaims, Batch, Change, Command, Commit, Cursors, Lease, Payload, Refusal, Refused,
+    BackupClaims, Batch, Change, ChangeRefusal, Command, Commit, Cursors, Lease, Payload, Refusal,
     Registry, Resize, Setting, Settings, Verdict, WitnessRegistration,
 };
 use litefs_py_base::EngineKind;
@@ -247,23 +247,22 @@ impl State {
     ///
     /// # Errors
     /// The change was refused.
-    // RENAME change -> apply_change
-    pub fn change(&mut self, entry: EntryId, change: &Change) -> Result<(), Refused> {
+    pub fn apply_change(&mut self, entry: EntryId, change: &Change) -> Result<(), ChangeRefusal> {
         self.applied = entry;
         match change {
             Change::Engine(engine) => self.record_engine(*engine),
             Change::Lease(_) if self.refuses_entries_of(EngineKind::Litefs) => {
-                Err(Refused::OtherEngine)
+                Err(ChangeRefusal::OtherEngine)
             }
             Change::Lease(change) => self.lease.change(change),
-            Change::Resize(resize) => self.resize(resize),
+            Change::SetPageSize(resize) => self.resize(resize),
             Change::Application(change) => self.change_application(entry.index, change),
-            Change::Witness(witness) => {
+            Change::SetWitness(witness) => {
                 self.witness.clone_from(witness);
                 Ok(())
             }
             // The cluster's version rises once all members understand the new one.
-            Change::Raise { version, imported } => {
+            Change::RaiseVersion { version, imported } => {
                 if self.version < ClusterVersion::V5 {
                     self.import((**imported).clone());
                 }
@@ -281,7 +280,7 @@ impl State {
                 Arc::make_mut(&mut self.cursors).extend(moved.clone());
                 Ok(())
             }
-            Change::Claims(claims) => {
+            Change::AddBackupClaims(claims) => {
                 Arc::make_mut(&mut self.claims).merge(claims);
                 Ok(())
             }
@@ -296,7 +295,7 @@ impl State {
         &mut self,
         index: u64,
         change: &ApplicationChange,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), ChangeRefusal> {
         let present = change.name().and_then(|name| self.approvals.get(name));
         let mut approval = present.cloned();
         Arc::make_mut(&mut self.applications).change(index, change, &mut approval)?;
@@ -309,21 +308,22 @@ impl State {
     }
 
     /// Replaces an application's approval, if the new revision is the next one.
-    fn approve(&mut self, name: &str, approval: &Approval) -> Result<(), Refused> {
+    fn approve(&mut self, name: &str, approval: &Approval) -> Result<(), ChangeRefusal> {
         let revision = self.approvals.get(name).map_or(0, |present| present.revision);
         if revision.checked_add(1) != Some(approval.revision) {
             cov_mark::hit!(stale_approval_is_refused);
-            return Err(Refused::ApplicationChanged);
+            return Err(ChangeRefusal::ApplicationChanged);
         }
         Arc::make_mut(&mut self.approvals).insert(name.to_owned(), approval.clone());
         Ok(())
     }
 
     /// Sets the page size that a database's next transaction must have.
-    fn resize(&mut self, resize: &Resize) -> Result<(), Refused> {
-        let database = self.databases.get_mut(&resize.database).ok_or(Refused::DatabaseChanged)?;
+    fn resize(&mut self, resize: &Resize) -> Result<(), ChangeRefusal> {
+        let database =
+            self.databases.get_mut(&resize.database).ok_or(ChangeRefusal::DatabaseChanged)?;
         if database.incarnation != resize.incarnation || database.position != resize.base {
-            return Err(Refused::DatabaseChanged);
+            return Err(ChangeRefusal::DatabaseChanged);
         }
         database.page_size = resize.page_size;
         Ok(())
@@ -338,8 +338,7 @@ impl State {
     ///
     /// A repeated transaction id gets the same verdict, and an id whose verdict is forgotten is refused. So nothing is
     /// ever applied twice.
-    // RENAME apply -> apply_command
-    pub fn apply(&mut self, entry: EntryId, command: &Command) -> Effect {
+    pub fn apply_command(&mut self, entry: EntryId, command: &Command) -> Effect {
         self.applied = entry;
         let id = command.id();
         match self.verdict(id) {

@@ -41,7 +41,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use self::restart::{CRASH_RETURN_TIME, RETURN_TIME};
+pub use self::restart::{CRASH_RESTART_GRACE, PLANNED_RESTART_GRACE};
 use litefs_py_base::{Boot, DatabaseName, NodeId};
 
 /// How long a lock is not recalled from a node that had to wait for it, so that it does not move on while SQLite sleeps
@@ -94,8 +94,7 @@ pub struct WriteLocksStatus {
     pub first_entry_applied: bool,
     /// The nodes that have not reported their locks yet.
     #[serde(rename = "unheard")]
-    // RENAME unheard -> unreported
-    pub unheard: Vec<NodeId>,
+    pub unreported: Vec<NodeId>,
     pub databases: Vec<LockStatus>,
 }
 
@@ -417,7 +416,7 @@ impl WriteLocks {
         WriteLocksStatus {
             term: self.term,
             first_entry_applied: self.first_entry_applied,
-            unheard: self.unreported.iter().copied().collect(),
+            unreported: self.unreported.iter().copied().collect(),
             databases: self.locks.iter().map(lock_status).collect(),
         }
     }

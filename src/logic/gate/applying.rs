@@ -46,7 +46,7 @@ impl Gate {
     pub(super) fn on_fell_behind(&mut self, index: u64, step: &mut Step<'_>) {
         // `held.index` is the database's last entry when the cluster lock was granted. A later commit by another node
         // proves that this node has lost the lock. An earlier entry only has to be caught up with.
-        if let ClusterLock::Held(held) = self.cluster
+        if let ClusterLock::Held(held) = self.cluster_lock
             && index > held.index
         {
             self.release_cluster_lock(step);
@@ -61,7 +61,7 @@ impl Gate {
     /// current one. Returns `None` if there is nothing to apply at this stage, or if a lock is in the way.
     /// [`Effect::Apply`] follows when that lock is released.
     pub fn begin_to_apply(&mut self, mode: Mode, page_size: u32) -> Option<Queued> {
-        let may_apply = matches!(self.life, LifeStage::Replaying { .. } | LifeStage::Serving);
+        let may_apply = matches!(self.stage, LifeStage::Replaying { .. } | LifeStage::Serving);
         if !may_apply || self.queue.is_empty() {
             if self.applying.is_none() {
                 // With a rollback journal, the locks may have been kept for a next entry that has since been dropped.
@@ -69,12 +69,12 @@ impl Gate {
             }
             return None;
         }
-        if !self.try_lock_files(mode, self.next_resizes(page_size)) {
+        if !self.try_lock_files(mode, self.next_changes_page_size(page_size)) {
             return None;
         }
         // The entries after the end of the replay wait until `serve` has been called.
         let replay_has_ended =
-            matches!(self.life, LifeStage::Replaying { until: Some(_) }) && self.is_replayed();
+            matches!(self.stage, LifeStage::Replaying { until: Some(_) }) && self.is_replayed();
         if replay_has_ended {
             self.locks.unlock_applier();
             return None;
@@ -85,8 +85,7 @@ impl Gate {
     }
 
     /// Whether the next queued transaction has a page size other than `page_size`.
-    // RENAME next_resizes -> next_changes_page_size
-    pub fn next_resizes(&self, page_size: u32) -> bool {
+    pub fn next_changes_page_size(&self, page_size: u32) -> bool {
         self.queue.front().is_some_and(|next| next.page_size != page_size)
     }
 
@@ -106,7 +105,7 @@ impl Gate {
     pub(super) fn on_applied(&mut self, incarnation: Incarnation, index: u64, step: &mut Step<'_>) {
         self.incarnation = Some(incarnation);
         // From now on, a new reader sees the log up to this entry.
-        self.visible = index;
+        self.visible_index = index;
         if step.conditions.mode == Mode::Wal || self.queue.is_empty() {
             return self.finish_applying(step);
         }
@@ -114,7 +113,7 @@ impl Gate {
         // to wait for the readers that came in between, and the node might never catch up.
         self.applying = None;
         // This wakes the threads that wait for the entry to become visible.
-        step.effects.push(Effect::Changed);
+        step.effects.push(Effect::WakeWaiters);
     }
 
     /// Handles [`super::Event::SnapshotInstalled`]: the files hold a snapshot as of entry `index`.
@@ -125,11 +124,11 @@ impl Gate {
         step: &mut Step<'_>,
     ) {
         // The snapshot has replaced the damaged files.
-        if matches!(self.life, LifeStage::Lost { .. }) {
-            self.life = LifeStage::Replaying { until: None };
+        if matches!(self.stage, LifeStage::Lost { .. }) {
+            self.stage = LifeStage::Replaying { until: None };
         }
         self.incarnation = Some(incarnation);
-        self.visible = self.visible.max(index);
+        self.visible_index = self.visible_index.max(index);
         self.forget_queued(index);
         self.finish_applying(step);
     }
@@ -157,7 +156,7 @@ impl Gate {
         // A transaction that is being applied may still change the incarnation, so the result is then `Busy`.
         let is_other_incarnation =
             self.incarnation.is_some_and(|local| local.conflicts_with(incarnation));
-        if self.life == LifeStage::Deleted || (is_other_incarnation && self.applying.is_none()) {
+        if self.stage == LifeStage::Deleted || (is_other_incarnation && self.applying.is_none()) {
             return SnapshotLock::Gone;
         }
         if self.try_lock_files(mode, changes_page_size) {
@@ -169,8 +168,7 @@ impl Gate {
 
     /// Keeps queued transactions from being applied until [`super::Event::MaintenanceDone`], so that the caller can
     /// work on the files. Returns false if they are being changed.
-    // RENAME lock_for_work -> begin_maintenance
-    pub fn lock_for_work(&mut self, mode: Mode) -> bool {
+    pub fn begin_maintenance(&mut self, mode: Mode) -> bool {
         // With a rollback journal no lock is taken: the program on whose behalf the caller works holds a read lock,
         // which already keeps the daemon from applying.
         let is_free = match mode {

@@ -87,33 +87,33 @@ const WANTED_FOR: Duration = Duration::from_millis(400);
 impl Gate {
     /// Asks the leader for the lock, unless this node has it or is asking already.
     pub(super) fn request_cluster_lock(&mut self, step: &mut Step<'_>) {
-        match self.cluster {
+        match self.cluster_lock {
             ClusterLock::Asking { .. } => return,
             ClusterLock::Held(held) if held.term == step.conditions.term => return,
             // A lock from an earlier term that was not reported to the present leader counts for nothing.
             ClusterLock::Held(_) | ClusterLock::None => {}
         }
-        let ticket = step.conditions.ticket;
-        self.cluster = ClusterLock::Asking { ticket };
-        step.effects.push(Effect::CallLeader { ticket });
+        let ticket = step.conditions.next_ticket;
+        self.cluster_lock = ClusterLock::Asking { ticket };
+        step.effects.push(Effect::RequestClusterLock { ticket });
     }
 
     /// Handles the leader's "not yet". Asks again if an application still wants the lock, and otherwise withdraws the
     /// request.
     pub(super) fn on_not_granted(&mut self, ticket: Ticket, step: &mut Step<'_>) {
         let conditions = step.conditions;
-        let is_current_request = self.cluster == ClusterLock::Asking { ticket };
+        let is_current_request = self.cluster_lock == ClusterLock::Asking { ticket };
         let is_wanted = self.awaiting_cluster_lock.is_some()
             || self
                 .last_write_request_at
                 .is_some_and(|wanted| conditions.now.saturating_sub(wanted) < WANTED_FOR);
         if is_current_request && is_wanted {
-            return step.effects.push(Effect::CallLeader { ticket });
+            return step.effects.push(Effect::RequestClusterLock { ticket });
         }
         if is_current_request {
-            self.cluster = ClusterLock::None;
+            self.cluster_lock = ClusterLock::None;
         }
-        step.effects.push(Effect::Release { ticket, term: conditions.term });
+        step.effects.push(Effect::ReleaseClusterLock { ticket, term: conditions.term });
     }
 
     /// Handles the arrival of the lock. A lock that this node has stopped asking for is returned at once.
@@ -124,13 +124,14 @@ impl Gate {
         index: u64,
         step: &mut Step<'_>,
     ) {
-        if self.cluster != (ClusterLock::Asking { ticket }) {
-            return step.effects.push(Effect::Release { ticket, term });
+        if self.cluster_lock != (ClusterLock::Asking { ticket }) {
+            return step.effects.push(Effect::ReleaseClusterLock { ticket, term });
         }
         let recalled = self.recalled_early.take() == Some(ticket);
         let reserved_until = step.conditions.now + RESERVATION;
-        self.cluster = ClusterLock::Held(Held { ticket, term, index, reserved_until, recalled });
-        self.turn.begin(step.conditions.now, step.conditions.turn);
+        self.cluster_lock =
+            ClusterLock::Held(Held { ticket, term, index, reserved_until, recalled });
+        self.turn.begin(step.conditions.now, step.conditions.turn_length);
         // The waiting application gets its write lock now, unless this node has not applied the entry `index` yet.
         self.try_answer_writer(step);
         if self.awaiting_cluster_lock.is_some() {
@@ -142,9 +143,9 @@ impl Gate {
     /// Arranges a wake-up for the waiting request if this node has the lock, but has not applied the log up to the
     /// lock's `index`. If none of the missing entries concerns this database, the gate would otherwise hear of none.
     pub(super) fn wake_when_log_applied(&self, step: &mut Step<'_>) {
-        if let ClusterLock::Held(held) = self.cluster
+        if let ClusterLock::Held(held) = self.cluster_lock
             && self.awaiting_cluster_lock.is_some()
-            && step.conditions.applied < held.index
+            && step.conditions.log_applied_index < held.index
         {
             step.effects.push(Effect::WhenApplied { index: held.index });
         }
@@ -152,7 +153,7 @@ impl Gate {
 
     /// Handles the leader's demand to give the lock back.
     pub(super) fn on_recalled(&mut self, ticket: Ticket, term: u64, step: &mut Step<'_>) {
-        match &mut self.cluster {
+        match &mut self.cluster_lock {
             ClusterLock::Held(held) if held.ticket == ticket => {
                 held.recalled = true;
                 self.release_if_recalled(step);
@@ -162,14 +163,14 @@ impl Gate {
                 self.recalled_early = Some(ticket);
             }
             // This node does not have the lock by that ticket, so tell the leader that it is free.
-            _ => step.effects.push(Effect::Release { ticket, term }),
+            _ => step.effects.push(Effect::ReleaseClusterLock { ticket, term }),
         }
     }
 
     /// Releases a recalled lock, unless it is in use or reserved. If a local request is waiting, the node then queues
     /// for the lock again.
     pub(super) fn release_if_recalled(&mut self, step: &mut Step<'_>) {
-        let ClusterLock::Held(held) = self.cluster else { return };
+        let ClusterLock::Held(held) = self.cluster_lock else { return };
         // With write-behind, commits have returned to their writers before the log has them.
         let has_pending_commits = matches!(self.tail, Tail::Pending { .. });
         let has_open_transaction = self.hold.is_some();
@@ -189,23 +190,23 @@ impl Gate {
 
     /// Reserves the lock until `until`, counted from the node's start. This replaces any reservation, even a longer one.
     pub fn reserve(&mut self, until: Duration) {
-        if let ClusterLock::Held(held) = &mut self.cluster {
+        if let ClusterLock::Held(held) = &mut self.cluster_lock {
             held.reserved_until = until;
         }
     }
 
     /// Returns the cluster lock to the leader, if this node has it.
     pub(super) fn release_cluster_lock(&mut self, step: &mut Step<'_>) {
-        if let ClusterLock::Held(Held { ticket, term, .. }) = self.cluster {
-            self.cluster = ClusterLock::None;
-            step.effects.push(Effect::Release { ticket, term });
+        if let ClusterLock::Held(Held { ticket, term, .. }) = self.cluster_lock {
+            self.cluster_lock = ClusterLock::None;
+            step.effects.push(Effect::ReleaseClusterLock { ticket, term });
         }
     }
 
     /// Answers the new leader of `term`, which collects the held locks so that it grants none twice. Returns the ticket
     /// if this node holds the lock, which then belongs to the new term.
     pub fn report_to_new_leader(&mut self, term: u64) -> Option<Ticket> {
-        match &mut self.cluster {
+        match &mut self.cluster_lock {
             ClusterLock::Held(held) if held.term <= term => {
                 held.term = term;
                 held.recalled = false;

@@ -46,19 +46,15 @@ pub enum Effect {
     /// Transactions of other nodes are queued. Try to apply them, with [`super::Gate::begin_to_apply`].
     Apply,
     /// Nobody uses the new database. Switch it to WAL mode.
-    // RENAME Convert -> SwitchToWal
-    Convert,
+    SwitchToWal,
     /// Ask the leader for the cluster lock.
-    // RENAME CallLeader -> RequestClusterLock
-    CallLeader { ticket: Ticket },
+    RequestClusterLock { ticket: Ticket },
     /// Tell the leader, if it is still that of `term`, that this node gives up the cluster lock or its request for it.
-    // RENAME Release -> ReleaseClusterLock
-    Release { ticket: Ticket, term: u64 },
+    ReleaseClusterLock { ticket: Ticket, term: u64 },
     /// Pass this event to the gate after that time.
     After { time: Duration, event: Event },
     /// Pass [`Event::LogApplied`] to the gate when the log is applied up to this entry.
     WhenApplied { index: u64 },
     /// Wake the threads that wait for a lock to become free, or for an entry to be applied or visible.
-    // RENAME Changed -> WakeWaiters
-    Changed,
+    WakeWaiters,
 }

@@ -40,8 +40,7 @@ pub enum Event {
     TimeIsUp { id: RequestId },
     /// A writer is about to ask for the write lock, so the cluster lock should be requested ahead of it. The gate sets a
     /// timer for this if a program's busy handler retries only once a second.
-    // RENAME AskAhead -> WriterExpected
-    AskAhead,
+    WriterExpected,
     /// The daemon has carried out [`Effect::Checkpoint`], so the application may get its checkpoint lock.
     Checkpointed { id: RequestId, request: LockRequest },
     /// The daemon's own SQLite connection with the number `slot` releases a lock.
@@ -49,21 +48,17 @@ pub enum Event {
 
     // Cluster lock
     /// The leader has answered [`Effect::RequestClusterLock`] with "not yet".
-    // RENAME NotGranted -> ClusterLockNotGranted
-    NotGranted { ticket: Ticket },
+    ClusterLockNotGranted { ticket: Ticket },
     /// The leader of `term` has granted the cluster lock. `index` was the database's last entry at that time.
-    // RENAME Granted -> ClusterLockGranted
-    Granted { ticket: Ticket, term: u64, index: u64 },
+    ClusterLockGranted { ticket: Ticket, term: u64, index: u64 },
     /// The leader of `term` wants the cluster lock back for another node.
-    // RENAME Recalled -> ClusterLockRecalled
-    Recalled { ticket: Ticket, term: u64 },
+    ClusterLockRecalled { ticket: Ticket, term: u64 },
     /// The timer of a *reservation* has fired: the short time for which the node keeps the lock despite a recall.
     ReservationOver,
     /// The node's Raft state machine has reached the entry of [`Effect::WhenApplied`].
     LogApplied,
     /// This node does not need the cluster lock for now, and releases it.
-    // RENAME Idle -> ClusterLockUnneeded
-    Idle,
+    ClusterLockUnneeded,
 
     // Local commit
     /// The writer has made the file operation that completes its transaction. The daemon withholds that operation, and
@@ -76,12 +71,10 @@ pub enum Event {
     /// The transaction will not be committed.
     Refused,
     /// The writer's COMMIT has failed before its verdict, so the transaction may still be committed.
-    // RENAME OutcomeOpen -> FailedBeforeVerdict
-    OutcomeOpen,
+    FailedBeforeVerdict,
     /// The verdict has arrived after [`Self::FailedBeforeVerdict`]. If the transaction was accepted, it is applied like
     /// that of another node.
-    // RENAME Settled -> LateVerdict
-    Settled,
+    LateVerdict,
     /// [`Effect::HideChanges`] is done.
     ChangesHidden,
     /// [`Effect::RemoveChanges`] is done.
@@ -107,25 +100,20 @@ pub enum Event {
     /// Another node has committed a transaction, which has to be applied here.
     Queued(Queued),
     /// After [`Effect::Apply`], the transaction of entry `index` has been written to the files.
-    // RENAME Applied -> TransactionApplied
-    Applied { incarnation: Incarnation, index: u64 },
+    TransactionApplied { incarnation: Incarnation, index: u64 },
     /// A Raft snapshot as of entry `index` has been written to the files.
-    // RENAME Installed -> SnapshotInstalled
-    Installed { incarnation: Incarnation, index: u64 },
+    SnapshotInstalled { incarnation: Incarnation, index: u64 },
     /// A Raft snapshot shows that the entry `index` has changed the database, and the files lack it. A local writer
     /// therefore works on old data. Its transaction must fail, and must not keep the snapshot waiting.
     FellBehind { index: u64 },
     /// The caller has finished working on the files, for which [`Gate::begin_maintenance`] had stopped the applying.
-    // RENAME WorkDone -> MaintenanceDone
-    WorkDone,
+    MaintenanceDone,
 
     // Whole database
     /// The daemon begins the transaction for [`Effect::SwitchToWal`].
-    // RENAME ConversionBegins -> WalSwitchBegins
-    ConversionBegins { pid: u32 },
+    WalSwitchBegins { pid: u32 },
     /// The switch to WAL mode has succeeded, or is left for a later attempt.
-    // RENAME ConversionEnds -> WalSwitchEnds
-    ConversionEnds,
+    WalSwitchEnds,
     /// The database has been deleted.
     Deleted,
 }
@@ -144,27 +132,29 @@ impl Gate {
             Event::Unlock(request) => self.unlock(request, step),
             Event::WriteFailed(request) => self.on_write_failed(request),
             Event::TimeIsUp { id } => self.on_time_is_up(id, step),
-            Event::AskAhead => self.on_writer_expected(step),
+            Event::WriterExpected => self.on_writer_expected(step),
             Event::Checkpointed { id, request } => self.on_checkpointed(id, request, step),
             Event::DaemonUnlock { slot, file, range } => {
                 self.locks.unlock_for_daemon(slot, file, range);
                 self.after_release(step);
             }
 
-            Event::NotGranted { ticket } => self.on_not_granted(ticket, step),
-            Event::Granted { ticket, term, index } => self.on_granted(ticket, term, index, step),
-            Event::Recalled { ticket, term } => self.on_recalled(ticket, term, step),
+            Event::ClusterLockNotGranted { ticket } => self.on_not_granted(ticket, step),
+            Event::ClusterLockGranted { ticket, term, index } => {
+                self.on_granted(ticket, term, index, step)
+            }
+            Event::ClusterLockRecalled { ticket, term } => self.on_recalled(ticket, term, step),
             Event::ReservationOver => self.release_if_recalled(step),
             // An application's request may have been waiting for the log.
             Event::LogApplied => self.try_answer_writer(step),
-            Event::Idle => self.release_cluster_lock(step),
+            Event::ClusterLockUnneeded => self.release_cluster_lock(step),
 
             Event::CommitPoint => self.on_commit_point(),
             Event::NothingChanged => self.on_nothing_changed(step),
             Event::Committed { incarnation, index } => self.on_committed(incarnation, index, step),
             // Before a late verdict, the writer has been told of a failure, so it must not go on even if it is accepted.
-            Event::Refused | Event::Settled => self.on_commit_failed(step),
-            Event::OutcomeOpen => self.on_failed_before_verdict(step),
+            Event::Refused | Event::LateVerdict => self.on_commit_failed(step),
+            Event::FailedBeforeVerdict => self.on_failed_before_verdict(step),
             Event::ChangesHidden => self.on_changes_hidden(step),
             Event::ChangesRemoved => self.on_changes_removed(step),
             Event::WritesAgain => self.write_again(step),
@@ -178,15 +168,17 @@ impl Gate {
             Event::TailUndone => self.on_tail_undone(step),
 
             Event::Queued(queued) => self.enqueue(queued, step),
-            Event::Applied { incarnation, index } => self.on_applied(incarnation, index, step),
-            Event::Installed { incarnation, index } => {
+            Event::TransactionApplied { incarnation, index } => {
+                self.on_applied(incarnation, index, step)
+            }
+            Event::SnapshotInstalled { incarnation, index } => {
                 self.on_snapshot_installed(incarnation, index, step)
             }
-            Event::WorkDone => self.finish_applying(step),
+            Event::MaintenanceDone => self.finish_applying(step),
             Event::FellBehind { index } => self.on_fell_behind(index, step),
 
-            Event::ConversionBegins { pid } => self.on_wal_switch_begins(pid, step),
-            Event::ConversionEnds => self.on_wal_switch_ends(step),
+            Event::WalSwitchBegins { pid } => self.on_wal_switch_begins(pid, step),
+            Event::WalSwitchEnds => self.on_wal_switch_ends(step),
             Event::Deleted => self.delete(step),
         }
     }

@@ -54,7 +54,7 @@ impl Gate {
         if self.locks.exclusive_use_purpose(request) == ExclusiveUse::ToWrite {
             return self.ask_to_write(id, request, step);
         }
-        if self.life == LifeStage::Deleted || self.has_writer() {
+        if self.stage == LifeStage::Deleted || self.has_writer() {
             return step.answer(id, Answer::Busy);
         }
         // SQLite asks only once, whatever its busy timeout (`sqlite3PagerCloseWal`, pager.c). So the request waits for
@@ -102,7 +102,7 @@ impl Gate {
     pub fn next_transaction(&mut self, file: LockFile) {
         let Some(hold) = &mut self.hold else { return };
         if let Phase::Committed { index } = hold.phase {
-            self.visible = index;
+            self.visible_index = index;
             // SQLite's page cache is stale if another node has committed, so the transaction must fail.
             hold.phase = if self.queue.is_empty() { Phase::Writing } else { Phase::Doomed };
         }
@@ -136,6 +136,6 @@ impl Gate {
 
     /// Whether `hold` belongs to an application that has the database to itself.
     pub fn writes_alone(&self, hold: &Hold) -> bool {
-        hold.application().is_some_and(|owner: Owner| self.locks.has_database_alone(owner))
+        hold.application().is_some_and(|owner: Owner| self.locks.holds_exclusive_lock(owner))
     }
 }

@@ -67,7 +67,7 @@ impl FileLocks {
     pub fn conflict(&self, request: LockRequest) -> Option<Conflict> {
         let owner = LockOwner::App(request.owner);
         let mut conflicting =
-            self.table(request.file).get_lock(owner, request.range, request.kind)?;
+            self.table(request.file).find_conflict(owner, request.range, request.kind)?;
         if request.is_for_shm(locks::DMS) && self.has_index_open(request.owner) {
             // With this query, newer versions of SQLite find out whether others have the wal-index open, before they
             // ask for exclusive use (`unixIsSharingShmNode`). The daemon's own lock must not count there.
@@ -88,8 +88,7 @@ impl FileLocks {
     }
 
     /// Whether this application holds SQLite's EXCLUSIVE lock on the database file, in either journal mode.
-    // RENAME has_database_alone -> holds_exclusive_lock
-    pub fn has_database_alone(&self, owner: Owner) -> bool {
+    pub fn holds_exclusive_lock(&self, owner: Owner) -> bool {
         let holder = self.database.holder_of(byte(locks::SHARED_FIRST));
         holder.is_some_and(|held| {
             held.owner == LockOwner::App(owner) && held.kind == LockKind::Exclusive
@@ -185,7 +184,7 @@ impl FileLocks {
             return Some(APPLIER);
         }
         self.table(request.file)
-            .get_lock(LockOwner::App(request.owner), request.range, request.kind)
+            .find_conflict(LockOwner::App(request.owner), request.range, request.kind)
             .map(|held| held.owner)
     }
 
@@ -196,7 +195,7 @@ impl FileLocks {
         request.file == LockFile::Shm
             && self
                 .shm
-                .get_lock(owner, byte(locks::CKPT), LockKind::Exclusive)
+                .find_conflict(owner, byte(locks::CKPT), LockKind::Exclusive)
                 .is_some_and(|held| matches!(held.owner, LockOwner::App(_)))
     }
 
@@ -218,8 +217,7 @@ impl FileLocks {
     }
 
     /// Whether this application has a lock on the SHARED range of the database file.
-    // RENAME reads_database -> holds_shared_lock
-    pub fn reads_database(&self, owner: Owner) -> bool {
+    pub fn holds_shared_lock(&self, owner: Owner) -> bool {
         let owner = LockOwner::App(owner);
         self.database.locks_of(owner).any(|held| held.range.end >= locks::SHARED_FIRST)
     }
@@ -255,8 +253,7 @@ impl FileLocks {
     /// Replaces the locks of these applications with those in `newer`, a later result of [`Self::restricted_to`].
     /// Returns false, and stops halfway, if the new locks conflict with those of other owners.
     #[must_use]
-    // RENAME replace -> replace_locks_of
-    pub fn replace(&mut self, owners: &BTreeSet<Owner>, newer: &Self) -> bool {
+    pub fn replace_locks_of(&mut self, owners: &BTreeSet<Owner>, newer: &Self) -> bool {
         for file in [LockFile::Database, LockFile::Shm] {
             let table = self.table_mut(file);
             for owner in owners {

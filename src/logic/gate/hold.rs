@@ -112,12 +112,11 @@ impl Hold {
     /// Whether the owner may write to the files. It still may after its commit, because SQLite can pad the WAL then.
     /// The caller checks that such writes begin no second transaction.
     pub fn may_write(&self) -> bool {
-        self.phase == Phase::Writing || self.has_committed()
+        self.phase == Phase::Writing || self.was_told_success()
     }
 
     /// Whether the writer was told that its transaction is committed.
-    // RENAME has_committed -> was_told_success
-    pub fn has_committed(&self) -> bool {
+    pub fn was_told_success(&self) -> bool {
         matches!(self.phase, Phase::Committed { .. } | Phase::Pending)
     }
 
@@ -128,8 +127,7 @@ impl Hold {
 
     /// Whether the writer has not been told of success, although the transaction may still be committed. The daemon
     /// then keeps the lock if the writer goes.
-    // RENAME is_undecided -> writer_awaits_verdict
-    pub fn is_undecided(&self) -> bool {
+    pub fn writer_awaits_verdict(&self) -> bool {
         matches!(self.phase, Phase::Committing | Phase::OutcomeOpen | Phase::Syncing)
     }
 }
@@ -192,8 +190,7 @@ impl Gate {
     }
 
     /// Makes the writer's transaction fail in any phase. The caller does this if it cannot capture what is written.
-    // RENAME doom_writer -> doom_in_any_phase
-    pub fn doom_writer(&mut self) {
+    pub fn doom_in_any_phase(&mut self) {
         if let Some(hold) = &mut self.hold {
             hold.phase = Phase::Doomed;
         }
@@ -213,14 +210,14 @@ impl Gate {
     /// Begins a new hold for a writer that has kept its lock after a commit. Otherwise its next transaction would be
     /// taken for a part of the previous one.
     pub(super) fn write_again(&mut self, step: &mut Step<'_>) {
-        let Some(hold) = self.hold.filter(Hold::has_committed) else { return };
+        let Some(hold) = self.hold.filter(Hold::was_told_success) else { return };
         cov_mark::hit!(kept_lock_begins_a_new_hold);
         // `end_hold` never orphans a hold whose writer was told of success.
         self.end_hold(step);
         // The new transaction would build on old data, or on pending commits that the log has refused.
-        let is_outdated = !self.queue.is_empty() || self.tail.is_refused();
+        let is_outdated = !self.queue.is_empty() || self.tail.needs_undo();
         let phase = if is_outdated { Phase::Doomed } else { Phase::Writing };
         self.hold = Some(Hold { phase, since: step.conditions.now, ..hold });
-        step.effects.push(Effect::Changed);
+        step.effects.push(Effect::WakeWaiters);
     }
 }

@@ -14,7 +14,7 @@ impl Gate {
     /// Sets the end of the replay to the last entry that is queued now, unless it is set already, so that a steady
     /// stream of commits cannot keep applications out for ever. Returns whether the replay has reached its end.
     pub fn freeze_replay_end(&mut self) -> bool {
-        if let LifeStage::Replaying { until } = &mut self.life {
+        if let LifeStage::Replaying { until } = &mut self.stage {
             until.get_or_insert(self.queue.back().map_or(0, |last| last.entry.index));
         }
         self.is_replayed()
@@ -22,8 +22,8 @@ impl Gate {
 
     /// Ends the replay and gives applications access to the database.
     pub fn serve(&mut self, mode: Mode) {
-        self.keep_wal(mode);
-        self.life = LifeStage::Serving;
+        self.hold_index_open(mode);
+        self.stage = LifeStage::Serving;
     }
 
     /// Takes over from the previous daemon, whose applications keep running across a restart.
@@ -43,7 +43,7 @@ impl Gate {
             && (hold.is_some() || tail_frame.is_some())
         {
             // `reserved_until` is a time on the previous daemon's clock, and means nothing here.
-            self.cluster = ClusterLock::Held(Held { reserved_until: Duration::ZERO, ..held });
+            self.cluster_lock = ClusterLock::Held(Held { reserved_until: Duration::ZERO, ..held });
         }
         self.locks = locks.without_daemon_locks();
         self.hold = hold;
@@ -64,15 +64,14 @@ impl Gate {
     /// Marks the database as lost, because its files are damaged or do not match the log. It is unusable until a
     /// snapshot from another node is installed. `bytes` is the size that the files had.
     pub fn mark_lost(&mut self, bytes: u64) {
-        self.life = LifeStage::Lost { bytes };
+        self.stage = LifeStage::Lost { bytes };
         self.queue.clear();
         self.stop_applying();
     }
 
     /// Takes the daemon's permanent lock on the wal-index, unless an exclusive lock is in the way. With that lock, no
     /// application is the last user of the database, so none removes the WAL when it closes.
-    // RENAME keep_wal -> hold_index_open
-    pub fn keep_wal(&mut self, mode: Mode) {
+    pub fn hold_index_open(&mut self, mode: Mode) {
         if mode == Mode::Wal && !self.holds_index_open {
             self.holds_index_open = self.locks.lock_dms_shared();
         }
@@ -80,23 +79,23 @@ impl Gate {
 
     /// Handles the deletion of the database: releases the cluster lock, drops the queue and fails the waiting writer.
     pub(super) fn delete(&mut self, step: &mut Step<'_>) {
-        self.life = LifeStage::Deleted;
+        self.stage = LifeStage::Deleted;
         self.release_cluster_lock(step);
         // This also ends a request for the cluster lock that has not been granted.
-        self.cluster = ClusterLock::None;
+        self.cluster_lock = ClusterLock::None;
         self.queue.clear();
         if let Some(asking) = self.awaiting_cluster_lock.take() {
             step.answer(asking.id, Answer::Deleted);
         }
         // Wakes those who wait for the dropped transactions to become visible.
-        step.effects.push(Effect::Changed);
+        step.effects.push(Effect::WakeWaiters);
     }
 
     /// Marks the database as deleted if no other node knows of it. Returns whether it did.
     pub fn delete_if_local_only(&mut self) -> bool {
         let is_only_here = self.is_local_only();
         if is_only_here {
-            self.life = LifeStage::Deleted;
+            self.stage = LifeStage::Deleted;
         }
         is_only_here
     }

@@ -55,7 +55,7 @@ impl Gate {
         step: &mut Step<'_>,
     ) {
         let conditions = step.conditions;
-        let cannot_write = self.life == LifeStage::Deleted
+        let cannot_write = self.stage == LifeStage::Deleted
             || conditions.is_closed_to_writers
             || !conditions.reaches_quorum;
         // `may_wait` starts the clock for this reader, and limits how long it is kept from reading.
@@ -82,7 +82,7 @@ impl Gate {
         if step.conditions.mode != Mode::Empty {
             self.must_switch_to_wal = true;
         }
-        if let ClusterLock::Held(held) = &mut self.cluster
+        if let ClusterLock::Held(held) = &mut self.cluster_lock
             && !held.recalled
         {
             held.reserved_until = step.conditions.now + RESERVATION;

@@ -24,7 +24,7 @@ impl Gate {
     /// Ends the hold, or orphans it if the transaction is undecided or the files have to be cleaned first.
     pub(super) fn end_hold(&mut self, step: &mut Step<'_>) -> HoldEnd {
         let Some(hold) = &mut self.hold else { return HoldEnd::Ended };
-        if hold.is_undecided() {
+        if hold.writer_awaits_verdict() {
             hold.owner = ORPHAN_HOLDER;
             if hold.phase == Phase::OutcomeOpen && hold.has_journal() {
                 step.effects.push(Effect::HideChanges);
@@ -32,9 +32,9 @@ impl Gate {
             return HoldEnd::Orphaned;
         }
         if let Phase::Committed { index } = hold.phase {
-            self.visible = index;
+            self.visible_index = index;
         }
-        let committed = hold.has_committed();
+        let committed = hold.was_told_success();
         if hold.has_journal() && !committed && step.conditions.has_uncommitted_changes {
             // The writer was killed, was refused or has rolled back half-way. Its journal must go before a reader can
             // play it back over a later commit.

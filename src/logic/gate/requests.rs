@@ -180,7 +180,7 @@ impl Gate {
         }
         self.locks.unlock(request);
         // In WAL mode, SQLite gives up SHARED only when it closes the database.
-        if request.file == LockFile::Database && !self.locks.reads_database(request.owner) {
+        if request.file == LockFile::Database && !self.locks.holds_shared_lock(request.owner) {
             self.deferred_transactions.note_close(request.owner, step.conditions.now);
         }
         if let Some(file) = file_to_inherit {
@@ -215,7 +215,7 @@ impl Gate {
     pub(super) fn after_release(&mut self, step: &mut Step<'_>) {
         // The daemon's own jobs come first. A new database, with its rollback journal, could serve the waiting requests
         // only one at a time.
-        self.keep_wal(step.conditions.mode);
+        self.hold_index_open(step.conditions.mode);
         self.undo_refused_tail_if_free(step);
         self.switch_to_wal_if_unused(step);
 
@@ -230,10 +230,10 @@ impl Gate {
                 step.effects.push(Effect::Apply);
             }
             self.try_answer_writer(step);
-            if self.awaiting_cluster_lock.is_some() && self.cluster == ClusterLock::None {
+            if self.awaiting_cluster_lock.is_some() && self.cluster_lock == ClusterLock::None {
                 self.request_cluster_lock(step);
             }
         }
-        step.effects.push(Effect::Changed);
+        step.effects.push(Effect::WakeWaiters);
     }
 }

@@ -87,7 +87,7 @@ impl Gate {
         if let Some(interval) = self.fairness.slow_retry_interval(request.owner) {
             // A cluster lock stays for `RESERVATION` after it arrives, so this early it still covers the retry.
             let time = interval.saturating_sub(RESERVATION);
-            step.effects.push(Effect::After { time, event: Event::AskAhead });
+            step.effects.push(Effect::After { time, event: Event::WriterExpected });
         }
     }
 

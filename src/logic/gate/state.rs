@@ -44,8 +44,7 @@ pub enum Tail {
 }
 
 impl Tail {
-    // RENAME is_refused -> needs_undo
-    pub fn is_refused(self) -> bool {
+    pub fn needs_undo(self) -> bool {
         matches!(self, Self::Refused | Self::Undoing)
     }
 }
@@ -142,23 +141,20 @@ pub enum SnapshotLock {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Gate {
     #[serde(rename = "life")]
-    // RENAME life -> stage
-    pub life: LifeStage,
+    pub stage: LifeStage,
     /// The incarnation of the last commit. It is `None` while the database is only a file on this node.
     pub incarnation: Option<Incarnation>,
     /// The index of the last log entry of this database that a new reader sees. An entry counts as applied only from
     /// then on, so that a program which has waited for the entry never reads older data.
     #[serde(rename = "visible")]
-    // RENAME visible -> visible_index
-    pub visible: u64,
+    pub visible_index: u64,
     /// The write transaction of the local application that has the write lock, if there is one.
     pub hold: Option<Hold>,
     /// The state of the pending commits.
     pub tail: Tail,
     /// Whether this node has the cluster lock.
     #[serde(rename = "cluster")]
-    // RENAME cluster -> cluster_lock
-    pub cluster: ClusterLock,
+    pub cluster_lock: ClusterLock,
     /// The transactions that other nodes have committed, and that are not in the files yet.
     pub queue: VecDeque<Queued>,
     /// The byte-range locks on the database file and on its wal-index, of applications and of the daemon.
@@ -201,14 +197,14 @@ pub struct Gate {
 
 impl Gate {
     /// Creates the gate of a database whose files hold the log up to the entry `visible`.
-    pub fn new(incarnation: Option<Incarnation>, visible: u64) -> Self {
+    pub fn new(incarnation: Option<Incarnation>, visible_index: u64) -> Self {
         Self {
-            life: LifeStage::Replaying { until: None },
+            stage: LifeStage::Replaying { until: None },
             incarnation,
-            visible,
+            visible_index,
             hold: None,
             tail: Tail::Empty,
-            cluster: ClusterLock::None,
+            cluster_lock: ClusterLock::None,
             queue: VecDeque::new(),
             locks: FileLocks::default(),
             awaiting_daemon: Vec::new(),
@@ -248,12 +244,12 @@ impl Gate {
 
     /// Whether applications may have the database open. A deletion does not close their files.
     pub fn is_open_to_applications(&self) -> bool {
-        matches!(self.life, LifeStage::Serving | LifeStage::Deleted)
+        matches!(self.stage, LifeStage::Serving | LifeStage::Deleted)
     }
 
     /// Whether nothing is in progress. That can also be true during the replay, which may touch thousands of databases.
     pub fn is_idle(&self) -> bool {
-        matches!(self.life, LifeStage::Replaying { .. } | LifeStage::Serving)
+        matches!(self.stage, LifeStage::Replaying { .. } | LifeStage::Serving)
             && !self.has_writer()
             && self.tail == Tail::Empty
             && self.awaiting_daemon.is_empty()
@@ -267,13 +263,13 @@ impl Gate {
         self.incarnation.is_none()
             && self.queue.is_empty()
             && self.applying.is_none()
-            && !self.hold.as_ref().is_some_and(Hold::is_undecided)
+            && !self.hold.as_ref().is_some_and(Hold::writer_awaits_verdict)
     }
 
     /// Whether a new reader sees everything up to the entry `index`, so that a caller who waits for that entry may go
     /// on. That is always true of a deleted or lost database, which no new reader can open.
     pub fn is_visible_up_to(&self, index: u64) -> bool {
-        if matches!(self.life, LifeStage::Deleted | LifeStage::Lost { .. }) {
+        if matches!(self.stage, LifeStage::Deleted | LifeStage::Lost { .. }) {
             return true;
         }
         let is_queued = self.queue.front().is_some_and(|next| next.entry.index <= index);
@@ -289,7 +285,7 @@ impl Gate {
             None => false,
         };
         // Until refused commits are undone, a reader would see rows that the log does not have.
-        !is_queued && !awaits_unlock && !is_being_applied && !self.tail.is_refused()
+        !is_queued && !awaits_unlock && !is_being_applied && !self.tail.needs_undo()
     }
 
     /// Returns the [`Queued::since`] of the oldest transaction that the files still lack, or `None` if they lack none.
@@ -302,7 +298,7 @@ impl Gate {
 
     /// Whether the queue is applied up to the end of the replay, or completely if no end is set.
     pub fn is_replayed(&self) -> bool {
-        let until = match self.life {
+        let until = match self.stage {
             LifeStage::Replaying { until } => until.unwrap_or(u64::MAX),
             _ => u64::MAX,
         };

@@ -32,18 +32,15 @@ pub struct Conditions {
     /// application that this node has no right to run.
     pub is_closed_to_writers: bool,
     /// The last entry of the log that was applied on this node.
-    // RENAME applied -> log_applied_index
-    pub applied: u64,
+    pub log_applied_index: u64,
     /// Whether the writer with a rollback journal has left changes that are not committed.
     pub has_uncommitted_changes: bool,
     /// The identifier for this node's next request for the cluster lock.
-    // RENAME ticket -> next_ticket
-    pub ticket: Ticket,
+    pub next_ticket: Ticket,
     /// How long a lock request of the kernel may wait for its answer.
     pub lock_wait: Duration,
     /// How long programs that write without a pause may keep the cluster lock from other nodes.
-    // RENAME turn -> turn_length
-    pub turn: Duration,
+    pub turn_length: Duration,
 }
 
 impl Mode {

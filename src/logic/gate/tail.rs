@@ -17,9 +17,9 @@ impl Gate {
             hold.phase == Phase::Writing && !hold.has_journal() && !self.writes_alone(&hold)
         });
         shares_wal
-            && self.life == LifeStage::Serving
+            && self.stage == LifeStage::Serving
             && self.incarnation.is_some()
-            && !self.tail.is_refused()
+            && !self.tail.needs_undo()
             && self.locks.may_keep_tail()
     }
 
@@ -50,7 +50,7 @@ impl Gate {
         let is_whole = self.tail == Tail::Pending { last_frame };
         match self.hold.as_mut().filter(|hold| is_whole && hold.has_pending_commit()) {
             Some(hold) => hold.phase = Phase::Committed { index },
-            None => self.visible = index,
+            None => self.visible_index = index,
         }
         if is_whole {
             self.end_tail();
@@ -74,7 +74,7 @@ impl Gate {
     /// Starts to undo a refused tail if nobody is writing.
     pub(super) fn undo_refused_tail_if_free(&mut self, step: &mut Step<'_>) {
         let is_due = self.tail == Tail::Refused && self.hold.is_none() && self.applying.is_none();
-        if is_due && self.life != LifeStage::Deleted && self.locks.lock_to_undo() {
+        if is_due && self.stage != LifeStage::Deleted && self.locks.lock_to_undo() {
             self.tail = Tail::Undoing;
             step.effects.push(Effect::UndoTail);
         }
@@ -91,7 +91,7 @@ impl Gate {
     }
 
     fn end_if_decided(&mut self, step: &mut Step<'_>) {
-        if self.hold.is_some_and(|hold| !hold.is_undecided()) {
+        if self.hold.is_some_and(|hold| !hold.writer_awaits_verdict()) {
             self.end_if_orphaned(step);
         }
     }

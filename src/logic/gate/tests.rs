@@ -26,11 +26,11 @@ fn at(mode: Mode) -> Conditions {
         term: 1,
         reaches_quorum: true,
         is_closed_to_writers: false,
-        applied: 1,
+        log_applied_index: 1,
         has_uncommitted_changes: false,
-        ticket: TICKET,
+        next_ticket: TICKET,
         lock_wait: Duration::from_millis(50),
-        turn: Duration::ZERO,
+        turn_length: Duration::ZERO,
     }
 }
 
@@ -60,8 +60,9 @@ fn written(mode: Mode) -> Gate {
     gate.serve(mode);
     let request = write_lock(1, mode, LockKind::Exclusive);
     let asked = gate.step(&at(mode), Event::Lock { id: ID, request });
-    assert!(asked.contains(&Effect::CallLeader { ticket: TICKET }), "{asked:?}");
-    let granted = gate.step(&at(mode), Event::Granted { ticket: TICKET, term: 1, index: 1 });
+    assert!(asked.contains(&Effect::RequestClusterLock { ticket: TICKET }), "{asked:?}");
+    let granted =
+        gate.step(&at(mode), Event::ClusterLockGranted { ticket: TICKET, term: 1, index: 1 });
     assert_eq!(granted, [Effect::BeginWrite { id: ID }]);
     gate
 }
@@ -138,28 +139,31 @@ fn a_writer_is_doomed_by_another_nodes_commit_and_nothing_is_applied_beneath_it(
     let mut gate = written(Mode::Wal);
     let effects = gate.step(&at(Mode::Wal), queued(2));
     assert!(effects.contains(&Effect::Doomed { pid: 7 }), "{effects:?}");
-    assert!(effects.contains(&Effect::Release { ticket: TICKET, term: 1 }), "{effects:?}");
+    assert!(
+        effects.contains(&Effect::ReleaseClusterLock { ticket: TICKET, term: 1 }),
+        "{effects:?}"
+    );
     assert_eq!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE), None);
     let unlock = write_lock(1, Mode::Wal, LockKind::Unlock);
     let effects = gate.step(&at(Mode::Wal), Event::Unlock(unlock));
     assert!(effects.contains(&Effect::Apply), "{effects:?}");
     assert!(gate.begin_to_apply(Mode::Wal, PAGE_SIZE).is_some() && !gate.is_visible_up_to(2));
-    gate.step(&at(Mode::Wal), Event::Applied { incarnation: LIFE, index: 2 });
-    assert!(gate.is_visible_up_to(2) && gate.visible == 2);
+    gate.step(&at(Mode::Wal), Event::TransactionApplied { incarnation: LIFE, index: 2 });
+    assert!(gate.is_visible_up_to(2) && gate.visible_index == 2);
 }
 
 /// Two busy nodes must not take the lock from each other before either has written.
 #[test]
 fn a_recalled_lock_goes_back_after_its_reservation() {
     let mut gate = written(Mode::Wal);
-    gate.step(&at(Mode::Wal), Event::Recalled { ticket: TICKET, term: 1 });
+    gate.step(&at(Mode::Wal), Event::ClusterLockRecalled { ticket: TICKET, term: 1 });
     let unlock = write_lock(1, Mode::Wal, LockKind::Unlock);
     let released = gate.step(&at(Mode::Wal), Event::Unlock(unlock));
     let later = Effect::After { time: RESERVATION, event: Event::ReservationOver };
     assert!(released.contains(&later), "{released:?}");
     let now = Conditions { now: RESERVATION, ..at(Mode::Wal) };
     let over = gate.step(&now, Event::ReservationOver);
-    assert_eq!(over, [Effect::Release { ticket: TICKET, term: 1 }]);
+    assert_eq!(over, [Effect::ReleaseClusterLock { ticket: TICKET, term: 1 }]);
 }
 
 #[test]
@@ -203,7 +207,7 @@ fn a_program_that_waits_for_another_node_keeps_its_turn() {
         let refused = gate.step(&at_ms(ms + 50), Event::TimeIsUp { id: ID });
         assert_eq!(answers(&refused), [Answer::NotInTime]);
     }
-    gate.step(&at_ms(660), Event::Granted { ticket: TICKET, term: 1, index: 1 });
+    gate.step(&at_ms(660), Event::ClusterLockGranted { ticket: TICKET, term: 1, index: 1 });
     assert_eq!(answers(&gate.step(&at_ms(670), lock(2))), [Answer::Taken]);
     assert_eq!(gate.step(&at_ms(700), lock(1)), [Effect::BeginWrite { id: ID }]);
 }
@@ -212,7 +216,7 @@ fn a_program_that_waits_for_another_node_keeps_its_turn() {
 fn a_deleted_database_refuses_writers() {
     let mut gate = written(Mode::Wal);
     gate.step(&at(Mode::Wal), Event::Deleted);
-    assert_eq!(gate.life, LifeStage::Deleted);
+    assert_eq!(gate.stage, LifeStage::Deleted);
     let request = write_lock(2, Mode::Wal, LockKind::Exclusive);
     let refused = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
     assert_eq!(answers(&refused), [Answer::Deleted]);
@@ -245,9 +249,9 @@ fn exclusive_use_keeps_the_clusters_lock_until_it_ends() {
         let mut gate = opened(bytes);
         let request = whole(1, LockKind::Exclusive);
         let asked = gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
-        assert!(asked.contains(&Effect::CallLeader { ticket: TICKET }), "{asked:?}");
-        let granted =
-            gate.step(&at(Mode::Wal), Event::Granted { ticket: TICKET, term: 1, index: 1 });
+        assert!(asked.contains(&Effect::RequestClusterLock { ticket: TICKET }), "{asked:?}");
+        let granted = gate
+            .step(&at(Mode::Wal), Event::ClusterLockGranted { ticket: TICKET, term: 1, index: 1 });
         assert_eq!(granted, [Effect::BeginWrite { id: ID }]);
         let all_of_index = ByteRange { start: 0, end: u64::MAX };
         let unlock = self::request(1, LockFile::Shm, 0, LockKind::Unlock);
@@ -328,7 +332,7 @@ fn exclusive_use_is_doomed_by_another_nodes_commit_between_two_transactions() {
 fn written_alone() -> Gate {
     let mut gate = opened(&[]);
     gate.step(&at(Mode::Wal), Event::Lock { id: ID, request: whole(1, LockKind::Exclusive) });
-    gate.step(&at(Mode::Wal), Event::Granted { ticket: TICKET, term: 1, index: 1 });
+    gate.step(&at(Mode::Wal), Event::ClusterLockGranted { ticket: TICKET, term: 1, index: 1 });
     gate
 }
 
@@ -338,9 +342,9 @@ fn a_checkpoint_of_the_daemon_does_not_read_beside_exclusive_use() {
     let mut gate = written_alone();
     let LockRequest { file, range, .. } = whole(1, LockKind::Shared);
     assert!(!gate.lock_for_daemon(CHECKPOINT_SLOT, file, range, LockKind::Shared));
-    assert!(!gate.locks().is_read_beside());
+    assert!(!gate.locks().daemon_reads_during_exclusive_use());
     assert!(gate.lock_for_daemon(9, file, range, LockKind::Shared), "an export does");
-    assert!(gate.locks().is_read_beside());
+    assert!(gate.locks().daemon_reads_during_exclusive_use());
 }
 
 /// The log would not know the base of the next transaction. The holder empties or ends its WAL meanwhile.
@@ -348,7 +352,7 @@ fn a_checkpoint_of_the_daemon_does_not_read_beside_exclusive_use() {
 fn no_transaction_follows_one_whose_outcome_is_open() {
     let mut gate = written_alone();
     gate.step(&at(Mode::Wal), Event::CommitPoint);
-    gate.step(&at(Mode::Wal), Event::OutcomeOpen);
+    gate.step(&at(Mode::Wal), Event::FailedBeforeVerdict);
     gate.next_transaction(LockFile::Shm);
     assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::OutcomeOpen));
 }
@@ -373,10 +377,10 @@ fn readers_wait_until_all_is_applied_with_a_rollback_journal() {
     assert!(gate.begin_to_apply(mode, PAGE_SIZE).is_some());
     let reader = Event::Lock { id: ID, request: whole(1, LockKind::Shared) };
     assert_eq!(answers(&gate.step(&at(mode), reader)), []);
-    let applied = gate.step(&at(mode), Event::Applied { incarnation: LIFE, index: 2 });
+    let applied = gate.step(&at(mode), Event::TransactionApplied { incarnation: LIFE, index: 2 });
     assert_eq!(answers(&applied), []);
     assert!(gate.begin_to_apply(mode, PAGE_SIZE).is_some());
-    let applied = gate.step(&at(mode), Event::Applied { incarnation: LIFE, index: 3 });
+    let applied = gate.step(&at(mode), Event::TransactionApplied { incarnation: LIFE, index: 3 });
     assert_eq!(answers(&applied), [Answer::Granted]);
 }
 
@@ -393,7 +397,8 @@ fn another_page_size_waits_for_readers_of_the_wal() {
     let ended = gate.step(&at(Mode::Wal), Event::Unlock(mark(1, LockKind::Unlock)));
     assert!(ended.contains(&Effect::Apply) && answers(&ended).is_empty(), "{ended:?}");
     assert!(gate.begin_to_apply(Mode::Wal, 1024).is_some());
-    let applied = gate.step(&at(Mode::Wal), Event::Applied { incarnation: LIFE, index: 2 });
+    let applied =
+        gate.step(&at(Mode::Wal), Event::TransactionApplied { incarnation: LIFE, index: 2 });
     assert_eq!(answers(&applied), [Answer::Granted]);
 }
 
@@ -594,12 +599,14 @@ fn a_reader_waits_only_briefly_and_only_a_few_times_in_a_row() {
 /// The next node would write on a base that lacks them, and the log would refuse one of the two.
 #[test]
 fn a_recalled_lock_stays_until_the_pending_commits_have_their_verdict() {
-    let release = Effect::Release { ticket: TICKET, term: 1 };
+    let release = Effect::ReleaseClusterLock { ticket: TICKET, term: 1 };
     let mut gate = written(Mode::Wal);
     gate.step(&at_ms(1), Event::Pending { last_frame: 3 });
     gate.step(&at_ms(1), Event::Unlock(write_lock(1, Mode::Wal, LockKind::Unlock)));
     assert!(
-        !gate.step(&at_ms(900), Event::Recalled { ticket: TICKET, term: 1 }).contains(&release)
+        !gate
+            .step(&at_ms(900), Event::ClusterLockRecalled { ticket: TICKET, term: 1 })
+            .contains(&release)
     );
     let committed = Event::TailCommitted { last_frame: 3, index: 2 };
     assert!(gate.step(&at_ms(901), committed).contains(&release));

@@ -53,8 +53,9 @@ impl Turn {
 impl Gate {
     /// Replaces the reservation of the cluster lock after a commit.
     pub(super) fn continue_turn(&mut self, step: &Step<'_>) {
-        if let ClusterLock::Held(held) = &mut self.cluster {
-            held.reserved_until = self.turn.note_commit(step.conditions.now, step.conditions.turn);
+        if let ClusterLock::Held(held) = &mut self.cluster_lock {
+            held.reserved_until =
+                self.turn.note_commit(step.conditions.now, step.conditions.turn_length);
         }
     }
 }

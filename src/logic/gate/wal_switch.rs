@@ -14,20 +14,20 @@ impl Gate {
         let conditions: &Conditions = step.conditions;
         let is_due_here = conditions.mode == Mode::New
             && self.must_switch_to_wal
-            && self.life != LifeStage::Deleted
+            && self.stage != LifeStage::Deleted
             && self.incarnation.is_some()
             && !self.is_switching_to_wal;
         // The conversion is a replicated transaction like any other.
         let can_commit = !conditions.is_closed_to_writers
             && conditions.reaches_quorum
-            && matches!(self.cluster, ClusterLock::Held(held) if held.term == conditions.term);
+            && matches!(self.cluster_lock, ClusterLock::Held(held) if held.term == conditions.term);
         let is_unused = !self.has_writer()
             && self.queue.is_empty()
             && self.applying.is_none()
             && !self.locks.is_database_locked();
         if is_due_here && can_commit && is_unused && self.locks.lock_to_convert() {
             self.is_switching_to_wal = true;
-            step.effects.push(Effect::Convert);
+            step.effects.push(Effect::SwitchToWal);
         }
     }
 

@@ -32,7 +32,7 @@ impl Gate {
         request: LockRequest,
         step: &mut Step<'_>,
     ) {
-        if self.life == LifeStage::Deleted {
+        if self.stage == LifeStage::Deleted {
             return step.answer(id, Answer::Deleted);
         }
         let now = step.conditions.now;
@@ -67,7 +67,7 @@ impl Gate {
 
         // Then come the node's own obstacles, and the byte-range locks. A tail that needs undoing consists of commits
         // in the WAL that the log has refused.
-        if step.conditions.is_closed_to_writers || self.tail.is_refused() {
+        if step.conditions.is_closed_to_writers || self.tail.needs_undo() {
             return step.answer(id, Answer::Busy);
         }
         match self.blocker(request, step.conditions.mode) {
@@ -113,7 +113,7 @@ impl Gate {
         if !conditions.reaches_quorum {
             return;
         }
-        let Some(held) = self.cluster.usable(conditions.term, conditions.now) else { return };
+        let Some(held) = self.cluster_lock.usable(conditions.term, conditions.now) else { return };
         // The reader of a new database needs time to become a writer. If the leader has recalled the cluster lock, at
         // least half of the grace period in which the node still keeps it (`RESERVATION`) must be left.
         let is_reader_of_new = request.kind == LockKind::Shared;
@@ -123,10 +123,10 @@ impl Gate {
         }
 
         let has_unapplied_work =
-            !self.queue.is_empty() || self.applying.is_some() || self.tail.is_refused();
+            !self.queue.is_empty() || self.applying.is_some() || self.tail.needs_undo();
         // Each entry that this node takes from the log passes through `queue`. So without unapplied work, the files are
         // as far as the node's log, or as the database's own last visible entry if that is later.
-        let files_index = self.visible.max(conditions.applied);
+        let files_index = self.visible_index.max(conditions.log_applied_index);
         // `held.index` is the database's last entry when the cluster lock was granted.
         let is_caught_up = !has_unapplied_work && files_index >= held.index;
         if is_caught_up {
@@ -134,7 +134,7 @@ impl Gate {
             self.grant_under_cluster_lock(id, request, step);
         } else if has_unapplied_work
             && conditions.mode != Mode::Wal
-            && self.locks.reads_database(request.owner)
+            && self.locks.holds_shared_lock(request.owner)
         {
             // With a rollback journal, the requester's own SHARED lock keeps the queue from being applied. It has to
             // be refused, so that it releases that lock.

@@ -110,7 +110,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
         range: ByteRange,
         kind: LockKind,
     ) -> Result<(), Conflict<O>> {
-        if let Some(with) = self.get_lock(owner, range, kind) {
+        if let Some(with) = self.find_conflict(owner, range, kind) {
             return Err(Conflict { with });
         }
         // The new lock replaces whatever the owner holds on these bytes.
@@ -125,8 +125,7 @@ impl<O: Copy + Eq + Ord> LockTable<O> {
     /// Implements `F_GETLK`: returns the first lock in the file that conflicts with this one. Its range is the whole
     /// run that its owner holds with that kind.
     #[must_use]
-    // RENAME get_lock -> find_conflict
-    pub fn get_lock(&self, owner: O, range: ByteRange, kind: LockKind) -> Option<Lock<O>> {
+    pub fn find_conflict(&self, owner: O, range: ByteRange, kind: LockKind) -> Option<Lock<O>> {
         let conflicting = self.groups_in(range).filter(|group| conflict(group[0].kind, kind));
         conflicting.flatten().find(|held| held.owner != owner).copied()
     }

@@ -60,7 +60,7 @@ impl<W: Write> Encoder<W> {
             frame: vec![0; FRAME_HEADER + get_maximum_output_size(page_size)],
             table: CompressTable::default(),
         };
-        encoder.sink.put(&bytes, "the header")?;
+        encoder.sink.write_and_hash(&bytes, "the header")?;
         Ok(encoder)
     }
 
@@ -112,10 +112,10 @@ impl<W: Write> Encoder<W> {
                 computed: self.database_checksum,
             });
         }
-        self.sink.put(&END_OF_PAGES, "the end of the pages")?;
-        self.sink.put(&self.index, "the page index")?;
-        self.sink.put(&index::end(self.index.len() as u64), "the page index")?;
-        self.sink.put(&stored_checksum.0.to_be_bytes(), "the trailer")?;
+        self.sink.write_and_hash(&END_OF_PAGES, "the end of the pages")?;
+        self.sink.write_and_hash(&self.index, "the page index")?;
+        self.sink.write_and_hash(&index::end(self.index.len() as u64), "the page index")?;
+        self.sink.write_and_hash(&stored_checksum.0.to_be_bytes(), "the trailer")?;
         let (writer, file) = self.sink.end()?;
         let post_apply = if self.header.is_deletion() { Checksum(0) } else { stored_checksum };
         Ok((writer, Trailer { post_apply, file }))
@@ -144,8 +144,11 @@ impl<W: Write> Sink<W> {
     }
 
     /// Writes bytes that go into the file's checksum unchanged.
-    // RENAME put -> write_and_hash
-    pub(super) fn put(&mut self, bytes: &[u8], what: &'static str) -> Result<(), LtxError> {
+    pub(super) fn write_and_hash(
+        &mut self,
+        bytes: &[u8],
+        what: &'static str,
+    ) -> Result<(), LtxError> {
         self.crc.update(bytes);
         self.write(bytes, what)
     }

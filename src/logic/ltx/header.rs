@@ -281,8 +281,7 @@ pub struct FileSummary {
     pub commit: u32,
     pub min_txid: Txid,
     /// The checksum of the database before the file. It means nothing for a snapshot.
-    // RENAME base -> pre_apply
-    pub base: Checksum,
+    pub pre_apply: Checksum,
     /// The position of the database after the file.
     pub position: Position,
     /// The part of a WAL that the file was made from.
@@ -312,7 +311,7 @@ impl FileSummary {
             salt1: (salts >> 32) as u32,
             salt2: salts as u32,
         };
-        Ok(Self { commit, min_txid: Txid(be64(head, 16)), base, position, wal })
+        Ok(Self { commit, min_txid: Txid(be64(head, 16)), pre_apply: base, position, wal })
     }
 }
 
@@ -345,7 +344,7 @@ mod tests {
         let (mut bytes, _) = encoder.finish(after).unwrap();
         let position = Position { txid: Txid(9), checksum: after };
         let base = Checksum(Checksum::FLAG | 3);
-        let said = FileSummary { commit: 7, min_txid: Txid(5), base, position, wal };
+        let said = FileSummary { commit: 7, min_txid: Txid(5), pre_apply: base, position, wal };
         let ends = |bytes: &[u8]| {
             FileSummary::parse(bytes.first_chunk().unwrap(), bytes.last_chunk().unwrap())
         };

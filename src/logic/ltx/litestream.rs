@@ -45,7 +45,7 @@ impl<W: Write> LitestreamEncoder<W> {
     /// The header is invalid, or writing failed.
     pub fn new(writer: W, header: Header) -> Result<Self, LtxError> {
         let mut sink = Sink::new(writer);
-        sink.put(&header.to_bytes_without_checksums()?, "the header")?;
+        sink.write_and_hash(&header.to_bytes_without_checksums()?, "the header")?;
         let info = FrameInfo::new().block_size(BlockSize::Max64KB).content_checksum(true);
         Ok(Self {
             sink,
@@ -75,7 +75,7 @@ impl<W: Write> LitestreamEncoder<W> {
         // The page's header is its number, and flags of 0, which mean that an LZ4 frame follows.
         let mut head = [0; PAGE_HEADER];
         head[..4].copy_from_slice(&pgno.to_be_bytes());
-        self.sink.put(&head, "a page")?;
+        self.sink.write_and_hash(&head, "a page")?;
         // This writes the compressed frame, but adds the uncompressed page to the file's checksum.
         self.sink.put_packed(self.frames.get_ref(), page)?;
         index::push_record(&mut self.index, pgno, offset, self.sink.offset() - offset);
@@ -88,11 +88,11 @@ impl<W: Write> LitestreamEncoder<W> {
     /// Pages are missing in a snapshot, or writing failed.
     pub fn finish(mut self) -> Result<W, LtxError> {
         self.order.end()?;
-        self.sink.put(&END_OF_PAGES, "the end of the pages")?;
-        self.sink.put(&self.index, "the page index")?;
-        self.sink.put(&index::end(self.index.len() as u64), "the page index")?;
+        self.sink.write_and_hash(&END_OF_PAGES, "the end of the pages")?;
+        self.sink.write_and_hash(&self.index, "the page index")?;
+        self.sink.write_and_hash(&index::end(self.index.len() as u64), "the page index")?;
         // These zeros take the place of the database's checksum.
-        self.sink.put(&[0; 8], "the trailer")?;
+        self.sink.write_and_hash(&[0; 8], "the trailer")?;
         // `Sink::end` appends the file's checksum.
         let (writer, _file_checksum) = self.sink.end()?;
         Ok(writer)

@@ -41,7 +41,7 @@ impl<W: Write> EncoderV1<W> {
     pub fn new(writer: W, header: Header) -> Result<Self, LtxError> {
         let bytes = header.to_bytes()?;
         let mut sink = Sink::new(writer);
-        sink.put(&bytes, "the header")?;
+        sink.write_and_hash(&bytes, "the header")?;
         let order = PageOrder::new(&header);
         Ok(Self { sink, header, order, database: Checksum(Checksum::FLAG) })
     }
@@ -57,8 +57,8 @@ impl<W: Write> EncoderV1<W> {
         }
         self.order.next(pgno)?;
         self.database = self.database.toggle(page_checksum(pgno, page));
-        self.sink.put(&pgno.to_be_bytes(), "a page")?;
-        self.sink.put(page, "a page")
+        self.sink.write_and_hash(&pgno.to_be_bytes(), "a page")?;
+        self.sink.write_and_hash(page, "a page")
     }
 
     /// Writes the trailer, and returns the writer. `post_apply` is the checksum of the database
@@ -73,8 +73,8 @@ impl<W: Write> EncoderV1<W> {
         if self.header.is_snapshot() && said != self.database {
             return Err(LtxError::SnapshotChecksum { said, computed: self.database });
         }
-        self.sink.put(&END_OF_PAGES, "the end of the pages")?;
-        self.sink.put(&said.0.to_be_bytes(), "the trailer")?;
+        self.sink.write_and_hash(&END_OF_PAGES, "the end of the pages")?;
+        self.sink.write_and_hash(&said.0.to_be_bytes(), "the trailer")?;
         let (writer, file) = self.sink.end()?;
         Ok((writer, Trailer { post_apply: said, file }))
     }
@@ -135,7 +135,10 @@ mod tests {
         let (bytes, _) = file.finish(after).unwrap();
         let ends =
             FileSummary::parse(bytes.first_chunk().unwrap(), bytes.last_chunk().unwrap()).unwrap();
-        assert_eq!((ends.min_txid, ends.base, ends.position.checksum), (Txid(2), sum(), after));
+        assert_eq!(
+            (ends.min_txid, ends.pre_apply, ends.position.checksum),
+            (Txid(2), sum(), after)
+        );
     }
 
     #[test]

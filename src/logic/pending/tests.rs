@@ -47,15 +47,15 @@ fn a_bundle_is_sent_at_once_only_if_somebody_waits_for_it() {
     let mut pending = Pending::default();
     pending.add_record();
     pending.add_commit(&name("a"), frames(2, 1), START);
-    assert_eq!(pending.want(1, Waiter::Answer), None);
+    assert_eq!(pending.want(1, Waiter::Response), None);
     assert_eq!(pending.due(BYTES_MAX), Some(SEND_DELAY));
-    assert_eq!(pending.want(2, Waiter::Answer), Some(2));
+    assert_eq!(pending.want(2, Waiter::Response), Some(2));
     assert_eq!(pending.due(BYTES_MAX), Some(Duration::ZERO));
     pending.send(START);
     pending.add_commit(&name("a"), frames(2, 2), START);
-    assert_eq!((pending.want(2, Waiter::Answer), pending.due(BYTES_MAX)), (Some(2), None));
+    assert_eq!((pending.want(2, Waiter::Response), pending.due(BYTES_MAX)), (Some(2), None));
     pending.accept(START);
-    assert_eq!(pending.progress().settled, 2);
+    assert_eq!(pending.progress().changes_safe_up_to, 2);
     assert_eq!(pending.due(BYTES_MAX), Some(SEND_DELAY));
 }
 
@@ -65,7 +65,7 @@ fn on_slow_disks_an_answer_waits_for_the_commits_of_the_other_clients() {
     let mut pending = Pending::default();
     let commit = |pending: &mut Pending, millis| {
         pending.add_commit(&name("a"), frames(2, 1), at(millis));
-        pending.want(u64::MAX, Waiter::Answer);
+        pending.want(u64::MAX, Waiter::Response);
         pending.due(BYTES_MAX)
     };
     assert_eq!(commit(&mut pending, 0), Some(at(0)));
@@ -80,7 +80,7 @@ fn on_slow_disks_an_answer_waits_for_the_commits_of_the_other_clients() {
     assert_eq!(commit(&mut pending, 15), Some(at(16)), "one round trip at most");
 
     let mut syncing = pending.clone();
-    syncing.want(u64::MAX, Waiter::Operation);
+    syncing.want(u64::MAX, Waiter::SystemCall);
     assert_eq!(syncing.due(BYTES_MAX), Some(at(8)));
     commit(&mut pending, 15);
     assert_eq!(commit(&mut pending, 15), Some(at(8)), "all five are here");
@@ -99,7 +99,10 @@ fn an_abandoned_bundle_is_sent_again_with_the_later_commits() {
     pending.abandon();
     assert_eq!(pending.send(START).unwrap().databases[&name("a")].latest, [(2, 1), (3, 2)].into());
     pending.accept(START);
-    assert_eq!(pending.progress(), Progress { committed: 9, settled: 9, ..Progress::default() });
+    assert_eq!(
+        pending.progress(),
+        Progress { commits_safe_up_to: 9, changes_safe_up_to: 9, ..Progress::default() }
+    );
 }
 
 #[test]
@@ -107,7 +110,7 @@ fn the_bundle_of_the_previous_daemon_settles_no_record() {
     let mut pending = Pending::resume(7, 5);
     pending.add_sent_commit(&name("a"), frames(2, 1), START);
     pending.accept(START);
-    assert_eq!(pending.progress().settled, 5);
+    assert_eq!(pending.progress().changes_safe_up_to, 5);
 }
 
 fn records(last_number: i64, age: Option<Duration>) -> UncommittedRecords {

@@ -157,8 +157,7 @@ impl IndexHeader {
 /// version. A connection that still has it mapped gets `SQLITE_CANTOPEN` at its next read, without asking for a lock
 /// (`walIndexReadHdr`).
 #[must_use]
-// RENAME closed -> closed_header_bytes
-pub fn closed() -> Vec<u8> {
+pub fn closed_header_bytes() -> Vec<u8> {
     let mut words = IndexHeader::default().encode();
     words[0] = CLOSED;
     let (s0, s1) = words_checksum(&words);

@@ -10,7 +10,7 @@
 //! header takes the place of the first 34 page numbers.
 
 pub use super::index_header::{
-    checkpoint_info, closed, initialise, read_header, repair_header, set_backfill,
+    checkpoint_info, closed_header_bytes, initialise, read_header, repair_header, set_backfill,
     set_backfill_attempted, set_read_mark, write_header,
 };
 

@@ -99,8 +99,7 @@ pub fn start(node: NodeId, connection: Connection) -> (Arc<Caller>, Driver) {
 
 impl Caller {
     /// The longest request or answer, in bytes.
-    // RENAME MAX -> BODY_BYTES_MAX
-    pub const MAX: usize = Purpose::Rpc.max_frame() - HEAD_MAX;
+    pub const BODY_BYTES_MAX: usize = Purpose::Rpc.max_frame() - HEAD_MAX;
 
     /// The number of callers that wait for an answer.
     #[cfg(test)]

@@ -96,9 +96,11 @@ fn answer(id: u64, outcome: Result<Bytes, HandlerError>) -> Message {
     let outcome = outcome.map_err(|error| error.to_string());
     let body = outcome.as_ref().map_or_else(String::len, Bytes::len);
     match outcome {
-        _ if body > Caller::MAX => {
-            let text =
-                format!("the answer has {body} bytes, and at most {} are allowed", Caller::MAX);
+        _ if body > Caller::BODY_BYTES_MAX => {
+            let text = format!(
+                "the answer has {body} bytes, and at most {} are allowed",
+                Caller::BODY_BYTES_MAX
+            );
             Message::Failure { id, text: text.into() }
         }
         Ok(body) => Message::Answer { id, body },

@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector, TlsStream};
 
-use super::socket::{self, Resolved};
+use super::socket::{self, PeerAddressCache};
 use crate::greeting::{self, Answer, Hello, LogMembers, Process, Stranger};
 use crate::identity::names;
 use crate::joining;
@@ -68,7 +68,7 @@ impl Dialer<'_> {
     pub async fn dial(
         &self,
         peer: &Peer,
-        resolved: &Resolved,
+        resolved: &PeerAddressCache,
         purpose: Purpose,
     ) -> Result<Dialled, MeshError> {
         let (mut connection, Answer { verdict, process }) =
@@ -87,7 +87,8 @@ impl Dialer<'_> {
 
     /// Finds out which process answers at the address of a peer, and whether it accepts this node.
     pub async fn probe(&self, peer: &Peer) -> Result<Answer, MeshError> {
-        let (_connection, answer) = self.connect(peer, &Resolved::default(), Purpose::Rpc).await?;
+        let (_connection, answer) =
+            self.connect(peer, &PeerAddressCache::default(), Purpose::Rpc).await?;
         Ok(answer)
     }
 
@@ -95,7 +96,7 @@ impl Dialer<'_> {
     async fn connect(
         &self,
         peer: &Peer,
-        resolved: &Resolved,
+        resolved: &PeerAddressCache,
         purpose: Purpose,
     ) -> Result<(Connection, Answer), MeshError> {
         let stream = socket::connect(peer, resolved, purpose).await?;
@@ -119,7 +120,7 @@ impl Dialer<'_> {
         let failed = |source| MeshError::Handshake {
             node: peer.id,
             address: peer.address.clone(),
-            source: tls::explained(source),
+            source: tls::with_clock_hint(source),
         };
         let name = tls::server_name(names::node(&peer.name, &self.0.cluster)?)?;
         let stream = TlsConnector::from(self.0.tls().client(purpose))
@@ -132,9 +133,9 @@ impl Dialer<'_> {
         let mut connection = Connection::new(TlsStream::Client(stream), HELLO_MAX);
         // This is the index of the log entry that has this node's list of members. A listener that does not know this
         // node can tell from it whether its own list is out of date.
-        let listed = self.0.log.borrow().index;
+        let listed = self.0.log_members.borrow().index;
         let process = Process::own(self.0.process_number);
-        let hello = Hello { from: self.0.local.id, to: peer.id, listed, process };
+        let hello = Hello { from: self.0.local.id, to: peer.id, members_index: listed, process };
         connection.sender.send(hello.encode()).await.map_err(|e| failed(as_io(e)))?;
         let answer = one_frame(&mut connection).await.map_err(failed)?;
         Ok((connection, answer))
@@ -192,7 +193,7 @@ impl<M> HandshakeContext<'_, M> {
     /// Decides whether to accept the node that has sent `hello`.
     fn judge_hello(&self, hello: &Bytes, certified: &Certified) -> Result<Hello, NotAdmitted> {
         // This is empty if the certificate is for another cluster.
-        let node_name = greeting::label(&certified.dns_name, self.cluster);
+        let node_name = greeting::member_name(&certified.dns_name, self.cluster);
         let outdated = |why| NotAdmitted::Outdated { name: node_name.clone(), why };
         let rejected = |reason, stranger| NotAdmitted::Rejected {
             name: certified.dns_name.clone(),
@@ -210,7 +211,7 @@ impl<M> HandshakeContext<'_, M> {
             if is_for_this_node && hello.from == self.local_id {
                 return Err(NotAdmitted::Itself);
             }
-            let stranger = match hello.listed {
+            let stranger = match hello.members_index {
                 Some(index) if is_for_this_node && !node_name.is_empty() => {
                     Some(Stranger { node: hello.from, name: node_name.clone(), index })
                 }
@@ -222,9 +223,9 @@ impl<M> HandshakeContext<'_, M> {
             return Err(rejected(Rejection::WrongNode, None));
         }
         if (self.is_clone)(hello.from, hello.process.number) {
-            return Err(rejected(Rejection::Clone, None));
+            return Err(rejected(Rejection::ClonedMachine, None));
         }
-        self.log.check_release(hello.process.newest).map_err(outdated)?;
+        self.log.check_release(hello.process.newest_cluster_version).map_err(outdated)?;
         Ok(hello)
     }
 }
@@ -280,7 +281,7 @@ async fn answer_handshake<M: Fn(&str) -> Option<NodeId>>(
     // Step 3: send the answer. Even a refusal names this process, because `Dialer::probe` asks only for that.
     let verdict = decided.as_ref().map(drop).map_err(|refusal| match refusal {
         NotAdmitted::Rejected { reason, .. } => *reason,
-        NotAdmitted::Outdated { .. } => Rejection::Version,
+        NotAdmitted::Outdated { .. } => Rejection::ReleaseTooOld,
         _ => Rejection::UnknownMember,
     });
     let answer = Answer { verdict, process: Process::own(context.own_process_number) };

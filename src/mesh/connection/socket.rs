@@ -22,15 +22,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Where to find one peer. This caches the peer's IP addresses, which are used while the name service does not answer,
 /// so that its outage does not separate the nodes.
 #[derive(Debug, Default)]
-// RENAME Resolved -> PeerAddressCache
-pub struct Resolved {
+pub struct PeerAddressCache {
     /// The result of the last successful lookup.
     known: Mutex<Vec<SocketAddr>>,
     /// The `host:port` at which the peer has answered after it moved, in place of the one in the Raft log.
     found_at: Mutex<Option<String>>,
 }
 
-impl Resolved {
+impl PeerAddressCache {
     /// Records that the peer has answered at this address, which is used from now on. Returns whether that is news.
     pub fn switch_to(&self, address: &str) -> bool {
         self.found_at.lock().replace(address.to_owned()).as_deref() != Some(address)
@@ -64,7 +63,7 @@ impl Resolved {
 /// every address refused the connection.
 pub async fn connect(
     peer: &Peer,
-    resolved: &Resolved,
+    resolved: &PeerAddressCache,
     purpose: Purpose,
 ) -> Result<TcpStream, MeshError> {
     let current_address = resolved.current_address(peer);
@@ -166,7 +165,7 @@ mod tests {
     /// A link skips its back-off only for news. Otherwise it would redial a peer that it refuses without a pause.
     #[test]
     fn an_address_is_news_only_once() {
-        let addresses = Resolved::default();
+        let addresses = PeerAddressCache::default();
         let are_news = ["a:1", "a:1", "b:1"].map(|address| addresses.switch_to(address));
         assert_eq!(are_news, [true, false, true]);
     }

@@ -276,7 +276,7 @@ impl FrameReceiver {
 
             // More bytes are needed. Two deadlines can apply to the read: that of a frame that has begun, and that of
             // silence. Each is a pair of the time left and the error to return, and the earlier one counts.
-            let incomplete_len = self.decoder.begun;
+            let incomplete_len = self.decoder.incomplete_len;
             let read = self.io.read_buf(self.decoder.room());
             let frame_deadline = incomplete_len.map(|len| {
                 let limit = timeout_for(self.frame_timeout, len);
@@ -319,13 +319,12 @@ pub struct Decoder {
     max: usize,
     /// The length of the incomplete frame in the buffer, or 0 while its header is incomplete too. It is `None` if the
     /// last attempt to decode has found the buffer empty.
-    // RENAME begun -> incomplete_len
-    begun: Option<usize>,
+    incomplete_len: Option<usize>,
 }
 
 impl Decoder {
     pub(crate) fn new(max: usize) -> Decoder {
-        Decoder { buffer: BytesMut::new(), max, begun: None }
+        Decoder { buffer: BytesMut::new(), max, incomplete_len: None }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -342,7 +341,7 @@ impl Decoder {
     /// Takes the next frame out of the buffer. Returns `None` if there is no complete one.
     pub(crate) fn next(&mut self) -> Result<Option<Bytes>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER>() else {
-            self.begun = (!self.buffer.is_empty()).then_some(0);
+            self.incomplete_len = (!self.buffer.is_empty()).then_some(0);
             return Ok(None);
         };
         let len = u32::from_be_bytes(*header) as usize;
@@ -350,7 +349,7 @@ impl Decoder {
             return Err(FrameError::TooLong { len, max: self.max });
         }
         if self.buffer.len() - HEADER < len {
-            self.begun = Some(len);
+            self.incomplete_len = Some(len);
             return Ok(None);
         }
         let frame = self.buffer.split_to(HEADER + len).freeze().slice(HEADER..);
@@ -395,7 +394,7 @@ mod tests {
                 while let Some(frame) = decoder.next().expect("short enough") {
                     out.push(frame.to_vec());
                 }
-                prop_assert_eq!(decoder.begun.is_some(), !decoder.is_empty());
+                prop_assert_eq!(decoder.incomplete_len.is_some(), !decoder.is_empty());
                 if rest.is_empty() {
                     break;
                 }

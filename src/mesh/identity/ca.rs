@@ -37,8 +37,7 @@ const CA_VALIDITY: Duration = Duration::from_hours(3650 * 24);
 const NODE_VALIDITY: Duration = Duration::from_hours(730 * 24);
 /// The year 4000, counted from 1970. A clock that shows a later time is wrong, and is taken to show this one, so that
 /// the expiry date can still be written in X.509.
-// RENAME LATEST -> CLOCK_MAX
-const LATEST: Duration = Duration::from_hours(17_794_608);
+const CLOCK_MAX: Duration = Duration::from_hours(17_794_608);
 
 /// The bytes that precede the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, 7 and 10.3).
 const ED25519_PKCS8_PREFIX: &[u8] =
@@ -250,8 +249,7 @@ fn new_key() -> Result<KeyPair, rcgen::Error> {
 ///
 /// # Errors
 /// No key can be created.
-// RENAME request_certificate -> new_key_and_request
-pub fn request_certificate() -> Result<(String, String), CaError> {
+pub fn new_key_and_request() -> Result<(String, String), CaError> {
     let make = |source| CaError::Make { name: "a request".into(), source };
     let key = new_key().map_err(make)?;
     let request = CertificateParams::default().serialize_request(&key).map_err(make)?;
@@ -310,7 +308,7 @@ fn node_params(name: &str, validity: Duration) -> Result<CertificateParams, rcge
 /// The parameters that the certificates of the CA and of the nodes share.
 fn params(name: &str, validity: Duration) -> Result<CertificateParams, rcgen::Error> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now = now.min(LATEST);
+    let now = now.min(CLOCK_MAX);
     let epoch = date_time_ymd(1970, 1, 1);
     let mut params = CertificateParams::default();
     // This clock may be ahead, and a start in the future would lock the node out until then.
@@ -401,7 +399,7 @@ mod tests {
     fn a_ca_on_the_curve_p384_signs_new_keys() {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384);
         let ca = Ca::with_key("test", key).expect("a CA");
-        let (_, request) = request_certificate().expect("a request");
+        let (_, request) = new_key_and_request().expect("a request");
         let (signed, _) = ca.sign("n1", &request, NODE_VALIDITY).expect("a certificate");
         for chain in [signed, ca.issue("n1").expect("an identity").chain_pem] {
             assert!(crate::tls::is_signed_by(&chain, ca.certificate_pem(), "n1", "test"));

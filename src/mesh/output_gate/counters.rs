@@ -36,7 +36,7 @@ pub fn counters_path(socket: &Path, epoch: u64) -> PathBuf {
 
 /// Opens the counters that an earlier daemon has left beside the socket, each with its epoch. Removes those from before a
 /// reboot, and any others that cannot be opened.
-pub fn find_counters(socket: &Path) -> Vec<(u64, CountersFile)> {
+pub fn find_counters(socket: &Path) -> Vec<(u64, CountersWriter)> {
     let open = |entry: fs::DirEntry| {
         // The directory has other files too. Ours are those whose name `counters_path` gives for the number at its end.
         let file_name = entry.file_name();
@@ -46,7 +46,7 @@ pub fn find_counters(socket: &Path) -> Vec<(u64, CountersFile)> {
         if path != entry.path() {
             return None;
         }
-        let Ok(file) = CountersFile::open(path) else {
+        let Ok(file) = CountersWriter::open(path) else {
             let _ = fs::remove_file(entry.path());
             return None;
         };
@@ -57,10 +57,9 @@ pub fn find_counters(socket: &Path) -> Vec<(u64, CountersFile)> {
 }
 
 /// A mapping of the file, with read access to the counters.
-// RENAME Counters -> CountersReader
-pub struct Counters(MmapRaw);
+pub struct CountersReader(MmapRaw);
 
-impl Counters {
+impl CountersReader {
     /// Maps the file read-only.
     ///
     /// # Errors
@@ -117,13 +116,12 @@ fn check_boot_id(file: &File) -> io::Result<()> {
 }
 
 /// A writable mapping of the file, for the daemon.
-// RENAME CountersFile -> CountersWriter
-pub struct CountersFile {
-    pub counters: Counters,
+pub struct CountersWriter {
+    pub counters: CountersReader,
     path: PathBuf,
 }
 
-impl CountersFile {
+impl CountersWriter {
     /// Creates the file, which must not exist, with both counters at 0.
     ///
     /// # Errors
@@ -149,7 +147,7 @@ impl CountersFile {
     fn open(path: PathBuf) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(&path)?;
         check_boot_id(&file)?;
-        let counters = Counters(MmapOptions::new().len(FILE_BYTES).map_raw(&file)?);
+        let counters = CountersReader(MmapOptions::new().len(FILE_BYTES).map_raw(&file)?);
         Ok(Self { counters, path })
     }
 
@@ -174,8 +172,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("api.sock");
         let path = counters_path(&socket, 7);
-        let file = CountersFile::create(&path).unwrap();
-        let of_guard = Counters::open(&path).unwrap();
+        let file = CountersWriter::create(&path).unwrap();
+        let of_guard = CountersReader::open(&path).unwrap();
         file.set(5, 3);
         assert_eq!((of_guard.made(), of_guard.settled()), (5, 3));
         assert!(find_counters(&directory.path().join("other.sock")).is_empty());

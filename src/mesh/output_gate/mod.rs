@@ -17,7 +17,7 @@ mod gated;
 
 use futures::future::BoxFuture;
 
-pub use counters::{Counters, CountersFile, counters_path, find_counters};
+pub use counters::{CountersReader, CountersWriter, counters_path, find_counters};
 pub use gated::Gated;
 
 /// Tells how far the changes of one application in one epoch are replicated.

@@ -180,7 +180,7 @@ async fn only_the_process_at_the_address_of_a_member_speaks_for_it() {
 
     let original = Node::start(config(&ca, 1, vec![two.peer()])).await;
     two.mesh.set_peers(vec![original.peer()]).expect("peers");
-    until("the refusal", || clone.rejected_by(NodeId(2)) == Some(Rejection::Clone)).await;
+    until("the refusal", || clone.rejected_by(NodeId(2)) == Some(Rejection::ClonedMachine)).await;
     assert!(clone.connect(NodeId(2), Purpose::Raft).await.is_err());
     original.mesh.call(NodeId(2), ECHO, Bytes::new(), TIMEOUT).await.expect("the original");
 

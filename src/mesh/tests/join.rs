@@ -39,7 +39,7 @@ async fn join_server(ca: &Ca) -> JoinServer {
 }
 
 fn request(token: &JoinToken) -> JoinRequest {
-    let (_, request_pem) = request_certificate().expect("a request");
+    let (_, request_pem) = new_key_and_request().expect("a request");
     JoinRequest {
         token_id: token.id.clone(),
         secret: token.secret(),

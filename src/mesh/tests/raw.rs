@@ -59,7 +59,8 @@ impl Raw<'_> {
     ) -> std::io::Result<(TlsStream<TcpStream>, u8)> {
         let mut stream = self.connect(address).await?;
         let process = greeting::Process::own(7);
-        let hello = greeting::Hello { from: NodeId(1), to: NodeId(2), listed: None, process };
+        let hello =
+            greeting::Hello { from: NodeId(1), to: NodeId(2), members_index: None, process };
         stream.write_all(&[&[0, 0, 0, len], &hello.encode()[..len.into()]].concat()).await?;
         let mut answer = [0; 19];
         stream.read_exact(&mut answer).await?;

@@ -23,7 +23,7 @@ use crate::nodes::inodes::{Inode, instance_of, kernel_inode_of};
 use crate::nodes::names::Part;
 use crate::nodes::table::{CachedPages, KnownDatabase};
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::IgnoredUsers;
+use litefs_py_commit::IgnoredPrograms;
 use litefs_py_commit::file_api::{Access, FileKind, Handle};
 use litefs_py_files::{Entry, FileError, FileInstance, Opener};
 use litefs_py_fuse::INodeNo;
@@ -83,7 +83,7 @@ impl Call<'_> {
         let take_over = |instance, may_write_by_handle: &BTreeMap<u64, bool>| {
             for (handle, may_write) in may_write_by_handle {
                 database
-                    .files
+                    .storage
                     .open(FileKind::Database, Handle(*handle), Access::writing_if(*may_write))
                     .map_err(|error| FileError::Errno(error.0))?;
             }
@@ -94,8 +94,10 @@ impl Call<'_> {
         let inode_of_file = match file_beneath {
             Some(entry) => {
                 let is_taken = |instance| self.is_database(instance);
-                let instance =
-                    self.tree.open_files.hand_over(&entry, preferred, is_taken, take_over)?;
+                let instance = self
+                    .tree
+                    .open_files
+                    .pass_to_database(&entry, preferred, is_taken, take_over)?;
                 Some(kernel_inode_of(instance))
             }
             None => None,
@@ -128,7 +130,7 @@ impl Call<'_> {
         // Handles that SQLite does not use, such as the caller's, do not prevent the conversion.
         self.tree
             .to_file
-            .turn_into_files(from_ref(&database.name), IgnoredUsers::PlainHandles, NO_COMPANIONS)
+            .turn_into_files(from_ref(&database.name), IgnoredPrograms::PlainHandles, NO_COMPANIONS)
             .await?;
         let _binding_guard = self.context.binding_lock.lock().await;
         let Some(entry) = self.tree.entry_at(database.name.as_str().as_bytes())? else {
@@ -147,10 +149,10 @@ impl Call<'_> {
         };
         let opener = Opener {
             pid: crate::process::of_thread(self.request.thread),
-            may_map: true,
+            is_read_write: true,
             rewrites: false,
         };
-        let handles = database.files.handles_of(FileKind::Database);
+        let handles = database.storage.handles_of(FileKind::Database);
         // The kernel still refuses writes through a handle that was opened for reading.
         for handle in &handles {
             self.tree.content.open(instance, handle.0, Access::Write, opener)?;
@@ -158,7 +160,7 @@ impl Call<'_> {
         // When a supervised application starts on any node, the handles that are open in its directory are *fenced*:
         // they may never write again, so that a leftover process cannot damage the data. That has to hold for the file
         // too. All handles of an instance share one buffer of writes, so they can only be fenced together.
-        if database.files.has_fenced_handle() {
+        if database.storage.has_fenced_handle() {
             self.tree.epochs.fence(instance)?;
         }
         Ok(ReopenedFile { instance, handles })
@@ -179,7 +181,7 @@ impl Call<'_> {
         self.shared.inodes.bindings.remove(inode, database.slot);
         let lock_owner = None;
         for handle in handles {
-            let was_open = database.files.release(FileKind::Database, handle, lock_owner);
+            let was_open = database.storage.release(FileKind::Database, handle, lock_owner);
             // If the program has closed the handle meanwhile, its RELEASE went to the database, and none will come for
             // the file.
             if !was_open {

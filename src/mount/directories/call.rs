@@ -70,7 +70,7 @@ pub(crate) struct TreeContext {
 
 impl TreeContext {
     pub fn new(shared: Arc<SharedState>, connection: &Arc<Connection>) -> io::Result<Self> {
-        let files = Arc::clone(&shared.inodes.files);
+        let files = Arc::clone(&shared.inodes.tree);
         // `/proc` identifies the mount of a locked directory by the minor number of its device.
         let minor = mountpoint::device_of(&mountpoint::resolve(&shared.path))?;
         let minor = minor.ok_or(io::ErrorKind::NotFound)?;
@@ -162,8 +162,7 @@ pub fn directory_of(node: INodeNo) -> Result<FileId> {
 
 impl Call<'_> {
     /// Identifies the request, so that a change is not made twice if the kernel resends it after a restart.
-    // RENAME id -> request_id
-    pub fn id(&self) -> RequestId {
+    pub fn request_id(&self) -> RequestId {
         RequestId { number: self.request.number(), is_resent: self.request.is_resent() }
     }
 
@@ -181,7 +180,7 @@ impl Call<'_> {
         Opener {
             pid: process::of_thread(self.request.thread),
             // A writable shared mapping needs `O_RDWR`.
-            may_map: flags.reads_and_writes(),
+            is_read_write: flags.reads_and_writes(),
             rewrites: flags.truncates(),
         }
     }

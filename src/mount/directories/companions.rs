@@ -15,7 +15,7 @@ use crate::nodes::names::Part;
 use crate::nodes::table::KnownDatabase;
 use crate::process;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::IgnoredUsers;
+use litefs_py_commit::IgnoredPrograms;
 use litefs_py_files::{CLOSE_TIMEOUT, FileError};
 use litefs_py_fuse::OpenFlags;
 
@@ -35,7 +35,8 @@ pub fn path_of(name: &DatabaseName, suffix: &str) -> Vec<u8> {
 pub fn shows_wal(database: &KnownDatabase) -> bool {
     let (directory, _) = database.name.split();
     let is_in_root = directory.is_empty();
-    database.files.is_used() || (is_in_root && !database.is_wal_removed.load(Ordering::Relaxed))
+    database.storage.is_used_by_sqlite()
+        || (is_in_root && !database.is_wal_removed.load(Ordering::Relaxed))
 }
 
 impl Call<'_> {
@@ -65,7 +66,7 @@ impl Call<'_> {
             // If the caller uses the database exclusively, this is SQLite ending its WAL, which has to take effect.
             // Otherwise the file stays until the main file is removed.
             let is_from_sqlite =
-                database.files.is_used_exclusively_by(process::of_thread(self.request.thread));
+                database.storage.is_used_exclusively_by(process::of_thread(self.request.thread));
             return Ok(if is_from_sqlite {
                 Answer::PassToDatabaseAt(path_of(name, suffix))
             } else {
@@ -119,7 +120,7 @@ impl Call<'_> {
         if is_closed {
             self.tree
                 .to_file
-                .turn_into_files(from_ref(name), IgnoredUsers::Nobody, NO_COMPANIONS)
+                .turn_into_files(from_ref(name), IgnoredPrograms::Nobody, NO_COMPANIONS)
                 .await?;
         }
         Ok(is_closed)
@@ -139,7 +140,7 @@ impl Call<'_> {
         };
         self.tree
             .to_file
-            .turn_into_files(from_ref(&database.name), IgnoredUsers::Nobody, companions)
+            .turn_into_files(from_ref(&database.name), IgnoredPrograms::Nobody, companions)
             .await
     }
 
@@ -149,8 +150,8 @@ impl Call<'_> {
     /// open handles to go away. If SQLite uses one of them, it returns false at once.
     async fn is_closed_and_current(&self, database: &KnownDatabase) -> bool {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
-        while database.files.is_open() {
-            let is_used_by_sqlite = database.files.is_used();
+        while database.storage.has_open_handles() {
+            let is_used_by_sqlite = database.storage.is_used_by_sqlite();
             if is_used_by_sqlite || Instant::now() >= deadline {
                 return false;
             }

@@ -152,7 +152,7 @@ impl Call<'_> {
     /// outdated pages only at the end of an open, so only from now on may a further open keep the cached pages.
     fn note_open_finished(&self, instance: FileInstance) {
         if self.uses_own_inode(instance) {
-            self.tree.cache.note_opened(instance);
+            self.tree.cache.note_open_has_finished(instance);
         }
     }
 

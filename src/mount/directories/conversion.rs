@@ -20,7 +20,7 @@ use super::call::{Answer, Call, Result, errno, reroute};
 use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
 use crate::nodes::table::KnownDatabase;
-use litefs_py_commit::IgnoredUsers;
+use litefs_py_commit::IgnoredPrograms;
 use litefs_py_commit::file_api::life_cycle::{Call as Event, DatabaseUse, FileUse, Form, Step};
 use litefs_py_commit::file_api::{Access, FileKind, Handle};
 use litefs_py_files::{Entry, FileError, FileInstance, Opener, WriteMode};
@@ -43,8 +43,8 @@ pub(super) fn life_cycle_event(operation: &Operation<'_>) -> Option<Event> {
             Event::from_lock(kind, range)
         }
         Operation::Write { offset, data, .. } => Some(Event::from_write(*offset, data)),
-        Operation::SetAttributes(wanted) if wanted.size.is_some() => Some(Event::Change),
-        Operation::Allocate { .. } => Some(Event::Change),
+        Operation::SetAttributes(wanted) if wanted.size.is_some() => Some(Event::WriteOrTruncate),
+        Operation::Allocate { .. } => Some(Event::WriteOrTruncate),
         _ => None,
     }
 }
@@ -52,8 +52,8 @@ pub(super) fn life_cycle_event(operation: &Operation<'_>) -> Option<Event> {
 /// Whether it is certain, without reading the tree, that a request causes no conversion.
 pub(super) fn stays_a_database(database: &KnownDatabase, operation: &Operation<'_>) -> bool {
     let Some(event) = life_cycle_event(operation) else { return true };
-    let database_use = database.files.database_use();
-    let is_empty_database = database.files.is_only_here();
+    let database_use = database.storage.database_use();
+    let is_empty_database = database.storage.is_only_here();
     let form = if is_empty_database {
         // Only the tree knows whether programs use the file beneath, so assume the worse case, that they do.
         Form::EmptyDatabase(FileUse::Used, database_use)
@@ -96,8 +96,8 @@ impl Call<'_> {
     /// Asks the state machine what `event` demands, and does that. The request is then passed to the database, or rerouted
     /// to the new file. It fails with EAGAIN if other programs are in the way.
     async fn take_step(&self, database: &KnownDatabase, event: Event) -> Result<Answer> {
-        let is_empty_database = database.files.is_only_here();
-        let database_use = database.files.database_use();
+        let is_empty_database = database.storage.is_only_here();
+        let database_use = database.storage.database_use();
         let step = if is_empty_database {
             // This also looks up in the tree whether programs have used the file beneath meanwhile.
             self.tree.to_database.prepare_call_on_empty(&database.name, database_use, event).await?
@@ -137,13 +137,14 @@ impl Call<'_> {
 
         // Save the journal, and remove the database from its name, whoever has it open. Its main file stays readable.
         let is_in_transaction =
-            database_use == DatabaseUse::Locked && database.files.exists(FileKind::Journal);
+            database_use == DatabaseUse::Locked && database.storage.exists(FileKind::Journal);
         let journal = if is_in_transaction {
             Some(read_chunk(database, FileKind::Journal, 0)?)
         } else {
             None
         };
-        let is_discarded = self.tree.to_file.discard_empty(&database.name, IgnoredUsers::Anybody);
+        let is_discarded =
+            self.tree.to_file.discard_empty(&database.name, IgnoredPrograms::Anybody);
         if !is_discarded {
             return Err(FileError::refused(
                 libc::EAGAIN,
@@ -166,8 +167,8 @@ impl Call<'_> {
     /// Gives the locks on the database's main file to the ordinary file `main`.
     async fn take_over_locks(&self, database: &KnownDatabase, main: &Entry) -> Result<()> {
         // A conversion in the other direction locks the whole file, so wait until none is under way.
-        self.tree.to_file.await_conversion(&database.name).await?;
-        for lock in database.files.main_locks() {
+        self.tree.to_file.await_end_of_import(&database.name).await?;
+        for lock in database.storage.main_locks() {
             self.tree.locks.adopt(main.id, lock).await?;
         }
         Ok(())
@@ -203,7 +204,7 @@ impl Call<'_> {
             self.make(main.parent, OsStr::from_bytes(&name), mode, no_link_target).await?;
         let opener =
             Opener { pid: crate::process::of_thread(self.request.thread), ..Opener::default() };
-        let handles = database.files.handles_of(FileKind::Journal);
+        let handles = database.storage.handles_of(FileKind::Journal);
         for handle in &handles {
             self.tree.content.open(instance, handle.0, Access::Write, opener)?;
         }
@@ -216,7 +217,7 @@ impl Call<'_> {
         }
         let lock_owner = None;
         for handle in handles {
-            database.files.release(FileKind::Journal, handle, lock_owner);
+            database.storage.release(FileKind::Journal, handle, lock_owner);
         }
         Ok(())
     }
@@ -229,5 +230,5 @@ impl Call<'_> {
 
 /// Reads up to [`CHUNK_BYTES`] of a file of the database. The daemon has no handle of its own, and passes 0.
 fn read_chunk(database: &KnownDatabase, kind: FileKind, offset: u64) -> Result<Vec<u8>> {
-    database.files.read(kind, Handle(0), offset, CHUNK_BYTES).or_else(|error| errno(error.0))
+    database.storage.read(kind, Handle(0), offset, CHUNK_BYTES).or_else(|error| errno(error.0))
 }

@@ -22,7 +22,7 @@ use crate::nodes::names::Part;
 use crate::nodes::table::KnownDatabase;
 use crate::process;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::IgnoredUsers;
+use litefs_py_commit::IgnoredPrograms;
 use litefs_py_files::{FileError, FileId, NewAttributes};
 use litefs_py_fuse::{Attributes, OpenFlags, Operation};
 
@@ -152,9 +152,9 @@ impl Call<'_> {
         if let Some(database) = self.shared.inodes.find(name)
             && let Some(copy) = database.copies.take(process::of_thread(self.request.thread))
         {
-            self.tree.to_file.check_unused(name, IgnoredUsers::Nobody).await?;
+            self.tree.to_file.check_unused(name, IgnoredPrograms::Nobody).await?;
             self.tree.to_file.catch_up_with(name).await;
-            if copy.is_incomplete(&*database.files) {
+            if copy.is_incomplete(&*database.storage) {
                 return Err(FileError::refused(
                     libc::EBUSY,
                     "the copy may lack the database's last transactions; try again",

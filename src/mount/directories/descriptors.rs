@@ -161,8 +161,7 @@ impl Descriptors {
 
     /// Returns the locks that a thread works under. It reads the present state of the descriptors that earlier scans
     /// have found, but scans no process.
-    // RENAME survey -> known_locks
-    pub fn survey(&self, thread: u32) -> LockSurvey {
+    pub fn known_locks(&self, thread: u32) -> LockSurvey {
         let mut survey = LockSurvey::default();
         let remembered = self.walk_ancestors(thread, &mut survey);
         for (pid, scanned) in remembered.into_iter().rev() {
@@ -265,10 +264,10 @@ mod tests {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let descriptors = Descriptors::default();
         let lockers = || -> Vec<u32> {
-            for pid in descriptors.survey(child.id()).unscanned {
+            for pid in descriptors.known_locks(child.id()).unscanned {
                 descriptors.scan(pid, |other| other == inode);
             }
-            let survey = descriptors.survey(child.id());
+            let survey = descriptors.known_locks(child.id());
             assert_eq!(survey.unscanned, [0; 0]);
             survey.locks.iter().map(|seen| seen.pid).collect()
         };

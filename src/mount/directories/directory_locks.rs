@@ -142,7 +142,7 @@ impl DirectoryLocks {
             return !may_write(&request.operation)
                 || self.assumed_locks().into_iter().all(is_taken);
         }
-        let survey = self.descriptors.survey(request.thread);
+        let survey = self.descriptors.known_locks(request.thread);
         // It lacks the processes whose descriptors were not searched yet, or cannot be read.
         let is_survey_complete = survey.unscanned.is_empty() && survey.hidden.is_empty();
         is_survey_complete && survey.locks.into_iter().all(is_taken)
@@ -164,7 +164,7 @@ impl DirectoryLocks {
                 holder: Holder::new(DIRECTORY_LOCK_HANDLE, lock.pid),
                 range: WHOLE_FILE,
                 kind: if lock.flock.is_exclusive { LockKind::Exclusive } else { LockKind::Shared },
-                waits: !is_nonblocking,
+                is_blocking: !is_nonblocking,
                 number: request.number(),
                 thread,
             };
@@ -179,7 +179,9 @@ impl DirectoryLocks {
             let taken = self.files.locks.lock_directory(wanted, give_up).await;
             self.changed.notify_one();
             match taken {
-                Err(error) if error.errno() == libc::EINTR => return Err(refusal(thread)),
+                Err(error) if error.errno() == libc::EINTR => {
+                    return Err(locked_elsewhere_error(thread));
+                }
                 taken => taken?,
             }
         }
@@ -199,11 +201,11 @@ impl DirectoryLocks {
                 Err(_) => true,
             }
         };
-        for pid in self.descriptors.survey(thread).unscanned {
+        for pid in self.descriptors.known_locks(thread).unscanned {
             self.descriptors.scan(pid, |inode| file_of_inode(inode).is_some_and(may_be_directory));
         }
         // The second survey includes the descriptors that the scans have found.
-        let mut survey = self.descriptors.survey(thread);
+        let mut survey = self.descriptors.known_locks(thread);
         if !survey.hidden.is_empty() {
             // The descriptors of these processes cannot be read. If one has opened a directory that `/proc/locks` shows as
             // locked, it counts as the holder of that lock.
@@ -280,8 +282,7 @@ impl DirectoryLocks {
 }
 
 /// Returns the error for a call whose directory is locked by another node.
-// RENAME refusal -> locked_elsewhere_error
-fn refusal(thread: u32) -> FileError {
+fn locked_elsewhere_error(thread: u32) -> FileError {
     let why = if thread == OUTSIDE_NAMESPACE {
         "the program may have a flock on a directory that another node has locked, and is outside this node's PID \
          namespace; give the node's container the host's, with pid: host or --pid host"

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use super::call::{Answer, Call, Result};
 use super::companions::shows_wal;
 use crate::listings::{END, ListingEntry, ListingSource};
-use crate::nodes::inodes::{GENERATION, Inode, number_of};
+use crate::nodes::inodes::{GENERATION, Inode, st_ino_of};
 use crate::nodes::names::{Part, Special};
 use crate::nodes::special;
 use crate::shared::SharedState;
@@ -42,7 +42,7 @@ impl TreeDirectory {
     /// come after it, and only in the root directory, where LiteFS lists them too.
     fn parts_of(&self, database: &dyn DatabaseFiles) -> impl Iterator<Item = Part> {
         // While SQLite does not use a database, its main file reads as if the WAL were checkpointed.
-        let copy_needs_wal = database.is_used() && database.has_frames();
+        let copy_needs_wal = database.is_used_by_sqlite() && database.has_uncheckpointed_frames();
         let is_root = self.id == ROOT;
         // `shows_wal` is false after a program has removed the `-wal` or `-shm` of a closed database.
         let lists_wal_and_shm = is_root
@@ -63,7 +63,7 @@ impl TreeDirectory {
     fn files_of_databases(&self) -> Result<Vec<ListingEntry>> {
         let inodes = &self.shared.inodes;
         let mut entries = Vec::new();
-        for name in inodes.files.names.databases_in(self.id)? {
+        for name in inodes.tree.names.databases_in(self.id)? {
             let Some(database) = inodes.databases.get(&name) else { continue };
             let (_, file_name) = name.split();
             entries.extend(self.parts_of(&*database).filter_map(|part| {
@@ -87,10 +87,10 @@ impl TreeDirectory {
         };
         let candidates: Vec<_> = entries.iter_mut().filter(may_be_in_tree).collect();
         let names: Vec<_> = candidates.iter().map(|entry| entry.name.as_bytes()).collect();
-        let tree_files = self.shared.inodes.files.names.files_named(self.id, &names)?;
+        let tree_files = self.shared.inodes.tree.names.files_named(self.id, &names)?;
         for (entry, tree_file) in candidates.into_iter().zip(tree_files) {
             if let Some((id, mode)) = tree_file {
-                entry.inode = number_of(id);
+                entry.inode = st_ino_of(id);
                 entry.kind = FileType::from_mode(mode).unwrap_or(entry.kind);
             }
         }
@@ -104,11 +104,11 @@ impl ListingSource for TreeDirectory {
     fn head(&self) -> Result<Vec<ListingEntry>> {
         let inodes = &self.shared.inodes;
         // `number` tells the open versions of a file apart, and a directory has only one.
-        let stat = inodes.files.attributes.stat(FileInstance { file: self.id, number: 0 })?;
+        let stat = inodes.tree.attributes.stat(FileInstance { file: self.id, number: 0 })?;
         // The root directory has no parent, and its `..` is the root itself, which has the lowest id.
         let parent = stat.entry.parent.max(ROOT);
         let mut head = Vec::from([(".", self.id), ("..", parent)].map(|(name, id)| ListingEntry {
-            inode: number_of(id),
+            inode: st_ino_of(id),
             kind: FileType::Directory,
             name: name.into(),
         }));
@@ -129,17 +129,17 @@ impl ListingSource for TreeDirectory {
 
     /// Returns the tree's name in this directory that sorts last. The listing ends there.
     fn last_name(&self) -> Result<Vec<u8>> {
-        self.shared.inodes.files.names.last_name(self.id)
+        self.shared.inodes.tree.names.last_name(self.id)
     }
 
     /// Returns the next entries of the tree whose names are above `after` and at most `last`, and the `after` for the
     /// next batch, if there is one.
     fn batch(&self, after: &[u8], last: &[u8]) -> Result<(Vec<ListingEntry>, Option<Vec<u8>>)> {
-        let names = &self.shared.inodes.files.names;
+        let names = &self.shared.inodes.tree.names;
         let (listed, next) = names.list(self.id, (after, last), BATCH_NAMES)?;
         let entries = listed.into_iter().filter_map(|(name, id, mode)| {
             let name = OsString::from_vec(name);
-            Some(ListingEntry { inode: number_of(id), kind: FileType::from_mode(mode)?, name })
+            Some(ListingEntry { inode: st_ino_of(id), kind: FileType::from_mode(mode)?, name })
         });
         Ok((entries.collect(), next))
     }
@@ -150,7 +150,7 @@ impl Call<'_> {
     pub fn open_directory(&self, directory: FileId) -> Answer {
         let handle = self.shared.next_handle();
         self.shared.listings.open(handle);
-        let inode = number_of(directory).0;
+        let inode = st_ino_of(directory).0;
         // The process may go on to `flock` the directory, which the kernel does not report, so it has to be watched.
         self.context.directory_locks.note_opened(handle, inode, self.request.thread);
         Answer::Opened { handle, keeps_cache: false }
@@ -236,7 +236,7 @@ impl Call<'_> {
             // The name may stand for another file since it was listed, or only for the tombstone that a database leaves
             // in the tree while it is being deleted.
             let current = match tree_entries.next().flatten() {
-                Some(entry) if number_of(entry.id) == listed.inode && !entry.is_tombstone() => {
+                Some(entry) if st_ino_of(entry.id) == listed.inode && !entry.is_tombstone() => {
                     self.attributes_to_cache(entry, revision, EntryRequest::Listing).ok()
                 }
                 _ => None,

@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::call::{Answer, Call, Result, needs_no_flush};
-use crate::locks::{kind_of, type_of};
+use crate::locks::{lock_kind_from_type, lock_type_from_kind};
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::life_cycle;
 use litefs_py_files::{FileError, FileId, FileInstance, Holder, LockRequest, Locker, SqliteCaller};
@@ -36,7 +36,7 @@ const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Converts the kernel's lock request into its owner, its range and its kind.
 fn decode_lock(file: FileId, lock: &Lock) -> Result<(Locker, ByteRange, LockKind)> {
     let locker = Locker { file, is_flock: lock.is_flock, owner: lock.owner.0.cast_signed() };
-    let kind = kind_of(lock.kind).map_err(|error| FileError::Errno(error.code()))?;
+    let kind = lock_kind_from_type(lock.kind).map_err(|error| FileError::Errno(error.code()))?;
     Ok((locker, ByteRange { start: lock.start, end: lock.end }, kind))
 }
 
@@ -65,7 +65,12 @@ impl Call<'_> {
             Some(held) => (held.range, held.kind, held.pid),
             None => (range, LockKind::Unlock, 0),
         };
-        Ok(Answer::LockStatus { start: range.start, end: range.end, kind: type_of(kind), pid })
+        Ok(Answer::LockStatus {
+            start: range.start,
+            end: range.end,
+            kind: lock_type_from_kind(kind),
+            pid,
+        })
     }
 
     /// Answers a lock request on an ordinary file. If the file is or becomes a database, the result is
@@ -133,7 +138,7 @@ impl Call<'_> {
             holder,
             range,
             kind,
-            waits: lock.wait,
+            is_blocking: lock.wait,
             // The kernel's request numbers rise, so they give the order of the waiting requests.
             number: self.request.number(),
             thread,

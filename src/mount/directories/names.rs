@@ -89,7 +89,7 @@ impl Call<'_> {
         let (mut found, mut revision) = self.tree.names.look_up(directory, name.as_bytes()).await?;
         // A change of a file with hard links is announced under only one of its names, so wait for the file itself.
         if let Found::Entry(entry) = &found
-            && entry.hard_links > 0
+            && entry.extra_names > 0
         {
             self.tree.await_announced(Subject::Entry(entry.id)).await;
             (found, revision) = self.tree.names.look_up(directory, name.as_bytes()).await?;
@@ -146,12 +146,13 @@ impl Call<'_> {
     async fn link(&self, file: INodeNo, directory: FileId, name: &OsStr) -> Result<Answer> {
         check_not_reserved(directory, name)?;
         // A database is not in the tree, and cannot have hard links.
-        let instance = instance_of(self.context.resolve(file)).ok_or_else(Links::no_link)?;
+        let instance =
+            instance_of(self.context.resolve(file)).ok_or_else(Links::unlinkable_kind_error)?;
         if let Found::Companion(database, _) = self.tree.names.find(directory, name.as_bytes())? {
             self.turn_into_file_if_closed(&database).await?;
         }
         let new_name = (directory, name.as_bytes());
-        self.tree.links.link(instance, new_name, self.id(), self.request.thread).await?;
+        self.tree.links.link(instance, new_name, self.request_id(), self.request.thread).await?;
         // The kernel expects the inode that it named in the request (`fuse_link`).
         let attributes = FileAttr { node: file, ..self.attributes(instance)? };
         Ok(Answer::Entry(attributes, CacheTimes::default()))
@@ -170,7 +171,7 @@ impl Call<'_> {
         let instance = self
             .tree
             .creator
-            .make_unnamed(directory, permissions, (handle.0, opener), self.id())
+            .make_unnamed(directory, permissions, (handle.0, opener), self.request_id())
             .await?;
         // The link count is reported as 1, because the kernel subtracts one (`d_tmpfile`).
         Ok(Answer::Created(FileAttr { nlink: 1, ..self.attributes(instance)? }, handle))
@@ -201,7 +202,7 @@ impl Call<'_> {
             return Err(FileError::refused(libc::EPERM, "the mount has no devices"));
         }
         let permissions = Permissions { mode, uid: self.request.uid, gid: self.request.gid };
-        Ok(NewEntry { permissions, target: target.as_bytes().to_vec(), request: self.id() })
+        Ok(NewEntry { permissions, target: target.as_bytes().to_vec(), request: self.request_id() })
     }
 
     /// Answers CREATE, which is `open` with `O_CREAT` of a name that the kernel's lookup did not find.
@@ -236,7 +237,7 @@ impl Call<'_> {
             && let Some(instance) = self
                 .tree
                 .creator
-                .create_ahead(
+                .create_uncommitted(
                     (directory, name.as_bytes()),
                     &new,
                     (handle.0, opener),
@@ -361,7 +362,7 @@ impl Call<'_> {
         let mode = match RenameFlags::from_bits_retain(flags) {
             flags if flags.is_empty() => RenameMode::Replace,
             RenameFlags::NOREPLACE => RenameMode::NoReplace,
-            RenameFlags::EXCHANGE => RenameMode::Exchange(self.id()),
+            RenameFlags::EXCHANGE => RenameMode::Exchange(self.request_id()),
             // rename(2) gives this error for a flag that the file system does not support.
             _ => return errno(libc::EINVAL),
         };

@@ -22,7 +22,7 @@ use super::call::{Answer, Call, Result, TreeContext, needs_no_flush};
 use super::content::is_about_xattrs;
 use super::conversion::stays_a_database;
 use super::operations::{changes_metadata, changes_name, relies_on_locks};
-use crate::lock_caches::key_of;
+use crate::lock_caches::lock_cache_key;
 use crate::nodes::caching::{DIRECTORY_TTL, ZERO_TTL};
 use crate::nodes::inodes::{GENERATION, Inode, instance_of};
 use crate::nodes::names::Part;
@@ -38,7 +38,7 @@ impl TreeContext {
     pub fn database_only_inode(&self, request: &Request<'_>) -> Option<INodeNo> {
         // This project's client library maps a small hidden file, its *lock cache*, to save lock requests. The handlers
         // for databases serve that file.
-        let is_about_lock_cache = key_of(request).is_some();
+        let is_about_lock_cache = lock_cache_key(request).is_some();
         if is_about_lock_cache && !is_about_xattrs(&request.operation) {
             return Some(request.node);
         }
@@ -100,7 +100,7 @@ impl TreeContext {
                 Err(_) if self.resolve(request.node) != inode => inode = self.resolve(request.node),
                 // This daemon is handing the mount over. The request stays unanswered, and the kernel resends it to the
                 // next daemon.
-                Err(_) if reply.is_left() => return,
+                Err(_) if reply.is_handed_over() => return,
                 Err(error) => {
                     self.log(inode, request, &error);
                     return reply.error(Errno::from_i32(error.errno()));

@@ -12,7 +12,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use crate::nodes::inodes::{Inode, instance_of, kernel_inode_of, number_of};
+use crate::nodes::inodes::{Inode, instance_of, kernel_inode_of, st_ino_of};
 use crate::nodes::names::{Part, Special};
 use crate::nodes::special;
 use crate::nodes::table::{InodeTable, KnownDatabase};
@@ -31,8 +31,7 @@ const READ_BITS: u16 = 0o444;
 /// An owner and a mode, from which the attributes of files are built. The mount has one with the values from the
 /// settings, as the default. The kernel enforces the permissions (`default_permissions`).
 #[derive(Debug, Clone, Copy)]
-// RENAME Ownership -> DefaultAttributes
-pub(crate) struct Ownership {
+pub(crate) struct DefaultAttributes {
     pub(crate) owner: u32,
     pub(crate) group: u32,
     /// The mode of database files. Whoever may read them may also enter the directory.
@@ -50,7 +49,7 @@ fn time(ns: i64) -> SystemTime {
 /// Returns the attributes of a directory or an ordinary file.
 pub(crate) fn entry_attributes(instance: FileInstance, stat: &Stat) -> FileAttr {
     let entry = &stat.entry;
-    let ownership = Ownership::from_permissions(stat.entry.permissions);
+    let ownership = DefaultAttributes::from_permissions(stat.entry.permissions);
     FileAttr {
         node: kernel_inode_of(instance),
         kind: FileType::from_mode(entry.permissions.mode).unwrap_or(FileType::RegularFile),
@@ -59,7 +58,7 @@ pub(crate) fn entry_attributes(instance: FileInstance, stat: &Stat) -> FileAttr 
         blocks: stat.stored_bytes.div_ceil(SECTOR),
         blksize: FILE_BLOCK_BYTES,
         ..ownership.attributes(
-            number_of(entry.id),
+            st_ino_of(entry.id),
             ownership.mode,
             entry.size,
             time(entry.mtime_ns),
@@ -67,7 +66,7 @@ pub(crate) fn entry_attributes(instance: FileInstance, stat: &Stat) -> FileAttr 
     }
 }
 
-impl Ownership {
+impl DefaultAttributes {
     fn from_permissions(Permissions { mode, uid, gid }: Permissions) -> Self {
         Self { owner: uid, group: gid, mode: mode as u16 & 0o7777, since: SystemTime::UNIX_EPOCH }
     }
@@ -106,8 +105,8 @@ impl Ownership {
             Inode::Part { slot: database.slot, part }.number().ok_or(Errno::EOVERFLOW)?;
 
         // The size.
-        let is_stored = part.file().is_some_and(|kind| database.files.exists(kind));
-        let size = match part.file() {
+        let is_stored = part.stored_kind().is_some_and(|kind| database.storage.exists(kind));
+        let size = match part.stored_kind() {
             Some(kind) if is_stored => stored_size(database, kind)?,
             Some(_) => 0,
             None => len(&special::position(database)),
@@ -115,8 +114,8 @@ impl Ownership {
         // The database was deleted after the kernel looked its name up. After ESTALE the kernel retries (`vfs_statx`).
         // This is checked after the size was read, so that a deleted database is never shown as an empty file.
         if part == Part::Database
-            && !database.files.exists(FileKind::Database)
-            && !database.files.is_open()
+            && !database.storage.exists(FileKind::Database)
+            && !database.storage.has_open_handles()
         {
             return Err(Errno::ESTALE);
         }
@@ -143,11 +142,11 @@ impl Ownership {
             Some(main_inode) if part == Part::Database => *main_inode,
             _ => part_inode,
         };
-        let ino = instance_of(node).map_or(part_inode, |instance| number_of(instance.file));
+        let ino = instance_of(node).map_or(part_inode, |instance| st_ino_of(instance.file));
 
         // The times. The mtime is that of the last commit, or the one that a program has set in the entry since. If
         // neither is known, it is the time at which this mount first saw the last commit.
-        let mtime_ns = database_mtime_ns(database.files.as_ref(), entry.as_deref());
+        let mtime_ns = database_mtime_ns(database.storage.as_ref(), entry.as_deref());
         let mtime = mtime_ns.map_or_else(|| database.modified(), time);
         let ctime = match entry {
             // The mtime is the entry's, so no commit has followed the entry's last change.
@@ -184,12 +183,12 @@ impl Ownership {
 /// one file is complete. It then shows the size that it would have after the checkpoint.
 fn stored_size(database: &KnownDatabase, kind: FileKind) -> Result<u64, Errno> {
     if kind == FileKind::Database
-        && !database.files.is_used()
-        && let Some(size) = database.files.complete_size()
+        && !database.storage.is_used_by_sqlite()
+        && let Some(size) = database.storage.size_after_checkpoint()
     {
         return Ok(size);
     }
-    database.files.size(kind).map_err(|e| Errno::from_i32(e.0))
+    database.storage.size(kind).map_err(|e| Errno::from_i32(e.0))
 }
 
 fn len(text: &str) -> u64 {
@@ -200,8 +199,8 @@ fn len(text: &str) -> u64 {
 mod tests {
     use super::*;
 
-    fn ownership(mode: u16) -> Ownership {
-        Ownership { owner: 7, group: 8, mode, since: SystemTime::UNIX_EPOCH }
+    fn ownership(mode: u16) -> DefaultAttributes {
+        DefaultAttributes { owner: 7, group: 8, mode, since: SystemTime::UNIX_EPOCH }
     }
 
     #[test]

@@ -149,7 +149,7 @@ impl KernelCache for DatabaseCache {
         let ranges: Vec<_> =
             ranges.iter().map(|&(offset, len)| (self.inode, offset, len)).collect();
         if let Err(error) = self.notifier.drop_pages(&ranges) {
-            report(&error);
+            log_failed_notification(&error);
         }
     }
 
@@ -163,7 +163,7 @@ impl KernelCache for DatabaseCache {
         let Some(&last_byte) = bytes.last() else { return };
         let last_offset = offset + (bytes.len() - 1) as u64;
         if let Err(error) = self.notifier.store(self.inode, last_offset, last_byte) {
-            report(&error);
+            log_failed_notification(&error);
         }
     }
 
@@ -182,7 +182,7 @@ impl KernelCache for DatabaseCache {
             let Some(inode) = (Inode::Part { slot, part }).number() else { continue };
             // The kernel removes the name only if it still has this inode. Another database may have it by now.
             if let Err(error) = self.notifier.delete(INodeNo::ROOT, inode, OsStr::new(&name)) {
-                report(&error);
+                log_failed_notification(&error);
             }
         }
         true
@@ -190,8 +190,7 @@ impl KernelCache for DatabaseCache {
 }
 
 /// Logs a failed notification, unless the mount has ended and has no cache any more.
-// RENAME report -> log_failed_notification
-pub(crate) fn report(error: &io::Error) {
+pub(crate) fn log_failed_notification(error: &io::Error) {
     let ended = matches!(error.raw_os_error(), Some(libc::ENODEV | libc::ENOTCONN | libc::EPERM));
     if !ended {
         tracing::error!(%error, "the kernel refused a cache notification");

@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::nodes::caching::report;
+use crate::nodes::caching::log_failed_notification;
 use crate::nodes::inodes::kernel_inode_of;
 use litefs_py_files::{FileInstance, Kernel};
 use litefs_py_fuse::{Connection, Notifier};
@@ -30,7 +30,7 @@ impl Kernel for FileCache {
     fn drop_attributes(&self, instance: FileInstance) {
         self.notifier
             .drop_attributes(kernel_inode_of(instance))
-            .unwrap_or_else(|error| report(&error));
+            .unwrap_or_else(|error| log_failed_notification(&error));
     }
 
     /// Drops the cached pages of a file, whose new size is `size` if that is given. The kernel writes a changed page
@@ -42,7 +42,7 @@ impl Kernel for FileCache {
         // A length of 0 means "to the end of the file".
         let dropped = self.notifier.drop_pages(&[(node, 0, 0)]);
         if let Err(error) = grown.and(dropped) {
-            report(&error);
+            log_failed_notification(&error);
         }
     }
 

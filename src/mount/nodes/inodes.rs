@@ -94,8 +94,7 @@ pub(crate) fn instance_of(node: INodeNo) -> Option<FileInstance> {
 }
 
 /// Returns the inode number that programs see in `st_ino` and in listings. It is the same for all versions of a file.
-// RENAME number_of -> st_ino_of
-pub(crate) fn number_of(file: FileId) -> INodeNo {
+pub(crate) fn st_ino_of(file: FileId) -> INodeNo {
     INodeNo(inode_of(file))
 }
 

@@ -36,8 +36,7 @@ impl Part {
     }
 
     /// Returns the kind under which the crate `commit` stores this file, or `None` for `-pos`, which the mount generates.
-    // RENAME file -> stored_kind
-    pub(crate) fn file(self) -> Option<FileKind> {
+    pub(crate) fn stored_kind(self) -> Option<FileKind> {
         match self {
             Part::Database => Some(FileKind::Database),
             Part::Journal => Some(FileKind::Journal),

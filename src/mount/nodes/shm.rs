@@ -102,7 +102,7 @@ impl Shm {
             backing.open_handles += 1;
             return Ok(backing.id.clone());
         }
-        let file_api::ShmBacking { file, keeps } =
+        let file_api::ShmBacking { file, guard: keeps } =
             files.shm_backing().map_err(|e| Errno::from_i32(e.0))?;
         let backing_id = register(&file).map(Arc::new).map_err(|error| {
             tracing::error!(database = %files.name(), %error, "the kernel refused the shm for passthrough");
@@ -123,7 +123,7 @@ impl Shm {
         files: &dyn file_api::DatabaseFiles,
     ) {
         match files.shm_backing() {
-            Ok(file_api::ShmBacking { keeps, .. }) => {
+            Ok(file_api::ShmBacking { guard: keeps, .. }) => {
                 let backing =
                     BackingFile { id: Arc::new(backing_id), open_handles, _keeps_file: keeps };
                 *self.state() = ShmState::Passthrough(backing);
@@ -222,5 +222,5 @@ fn open_through_mount(shared: &SharedState, database: &KnownDatabase) -> Result<
     if Some(file.metadata()?.ino()) != expected.map(|number| number.0) {
         return Err(Errno::ESTALE);
     }
-    database.files.use_shm(file).map_err(|e| Errno::from_i32(e.0))
+    database.storage.map_shm_through_mount(file).map_err(|e| Errno::from_i32(e.0))
 }

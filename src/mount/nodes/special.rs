@@ -12,7 +12,7 @@ use litefs_py_fuse::FileHandle;
 /// Returns the text of `<db>-pos`: the transaction number and the checksum, with 16 hexadecimal digits each and a slash
 /// between them.
 pub(crate) fn position(known: &KnownDatabase) -> String {
-    format!("{}\n", known.files.position())
+    format!("{}\n", known.storage.position())
 }
 
 /// Returns the text of `.primary` or `.lag`, or `None` if the file does not exist. `.primary` exists only while another

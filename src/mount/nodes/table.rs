@@ -19,7 +19,7 @@ use std::{fs, io};
 
 use parking_lot::{Mutex, RwLock};
 
-use crate::nodes::caching::{DatabaseCache, NameChanges, report};
+use crate::nodes::caching::{DatabaseCache, NameChanges, log_failed_notification};
 use crate::nodes::copies::CopyTracker;
 use crate::nodes::inodes::{self, Inode};
 use crate::nodes::names::Part;
@@ -51,8 +51,7 @@ struct ObservedPosition {
 /// One incarnation of a database, as the kernel knows it.
 pub(crate) struct KnownDatabase {
     /// The database's files, as the crate `commit` stores them.
-    // RENAME files -> storage
-    pub(crate) files: Arc<dyn DatabaseFiles>,
+    pub(crate) storage: Arc<dyn DatabaseFiles>,
     pub(crate) name: DatabaseName,
     pub(crate) slot: u64,
     /// How the daemon and the applications share the memory of the `-shm` file.
@@ -79,12 +78,12 @@ pub(crate) struct KnownDatabase {
 }
 
 impl KnownDatabase {
-    fn new(files: Arc<dyn DatabaseFiles>) -> Self {
-        let position = files.position();
+    fn new(storage: Arc<dyn DatabaseFiles>) -> Self {
+        let position = storage.position();
         Self {
-            name: files.name(),
-            slot: files.slot(),
-            files,
+            name: storage.name(),
+            slot: storage.slot(),
+            storage,
             shm: Shm::default(),
             main_inode: OnceLock::new(),
             copies: CopyTracker::default(),
@@ -120,7 +119,7 @@ impl KnownDatabase {
     /// Returns when the mount first saw the present position. That serves as the mtime of a database whose last commit
     /// has no known time. The kernel's caching does not depend on it (`FUSE_EXPLICIT_INVAL_DATA`).
     pub(crate) fn modified(&self) -> SystemTime {
-        let position = self.files.position();
+        let position = self.storage.position();
         let mut observed = self.last_position.lock();
         if observed.position != position {
             *observed = ObservedPosition { position, since: SystemTime::now() };
@@ -158,8 +157,7 @@ pub(crate) struct InodeTable {
     /// All databases of this node.
     pub(crate) databases: Arc<dyn Databases>,
     /// The directories and ordinary files.
-    // RENAME files -> tree
-    pub(crate) files: Arc<Files>,
+    pub(crate) tree: Arc<Files>,
     pub(crate) bindings: Bindings,
     /// The table itself: the databases that the mount has state for, by their slots.
     table: RwLock<HashMap<u64, Arc<KnownDatabase>>>,
@@ -173,10 +171,10 @@ pub(crate) struct InodeTable {
 
 impl InodeTable {
     /// `bindings` is the directory in which the [`Bindings`] are stored.
-    pub(crate) fn new(databases: Arc<dyn Databases>, files: Arc<Files>, bindings: PathBuf) -> Self {
+    pub(crate) fn new(databases: Arc<dyn Databases>, tree: Arc<Files>, bindings: PathBuf) -> Self {
         Self {
             databases,
-            files,
+            tree,
             bindings: Bindings::new(bindings),
             table: RwLock::default(),
             sweep_size: AtomicUsize::new(SWEEP_SIZE_MIN),
@@ -201,14 +199,14 @@ impl InodeTable {
             // A database that is bound or open has to keep the inode that the kernel has for it.
             let bound_inode = bound_inodes.get(&database.slot).copied();
             if database.main_inode.get().is_none()
-                && (bound_inode.is_some() || database.files.is_open())
+                && (bound_inode.is_some() || database.storage.has_open_handles())
             {
                 self.set_main_inode(&database, bound_inode, CachedPages::Valid);
             }
             // If applications have the `-shm` open with FUSE passthrough, its backing file is still registered.
             if let Some((backing_id, open_handles)) = inherited_shm {
-                let backing = connection.known_backing(backing_id);
-                database.shm.resume(backing, open_handles, database.files.as_ref());
+                let backing = connection.adopt_backing(backing_id);
+                database.shm.resume(backing, open_handles, database.storage.as_ref());
             }
         }
     }
@@ -216,12 +214,14 @@ impl InodeTable {
     /// Drops what the kernel has cached of databases that no application has open.
     pub(crate) fn invalidate_closed_databases(&self) {
         let databases: Vec<_> = self.table.read().values().cloned().collect();
-        let closed = databases.iter().filter(|database| !database.files.is_open());
+        let closed = databases.iter().filter(|database| !database.storage.has_open_handles());
         let caches = closed.filter_map(|database| self.cache_of(database));
         // An offset and a length of 0 mean the whole file.
         let ranges: Vec<_> = caches.map(|cache| (cache.inode, 0, 0)).collect();
         if let Some(connection) = self.connection.get() {
-            Notifier::new(connection).drop_pages(&ranges).unwrap_or_else(|error| report(&error));
+            Notifier::new(connection)
+                .drop_pages(&ranges)
+                .unwrap_or_else(|error| log_failed_notification(&error));
         }
     }
 
@@ -272,7 +272,7 @@ impl InodeTable {
         let slot_inode = Inode::Part { slot: database.slot, part: Part::Database }.number();
         let Some(inode) = bound_inode.or(slot_inode) else { return };
         if let Some(cache) = self.cache_at(database, inode).map(Arc::new) {
-            database.files.use_cache(cache.clone());
+            database.storage.set_kernel_cache(cache.clone());
             if pages == CachedPages::Outdated {
                 // An offset and a length of 0 mean the whole file.
                 cache.invalidate(0, 0);
@@ -297,10 +297,10 @@ impl InodeTable {
     /// Returns the tree's entry at the database's path, if there is one. While the tree cannot be read, it returns the
     /// last known result, or EIO if there is none.
     pub(crate) fn entry(&self, database: &KnownDatabase) -> Result<Option<Arc<Entry>>, Errno> {
-        let revision = self.files.revision();
+        let revision = self.tree.revision();
         let mut cache = database.cached_entry.lock();
         let is_outdated = cache.as_ref().is_none_or(|cached| cached.revision != revision);
-        if is_outdated && let Ok(entry) = self.files.entry_at(database.name.as_str().as_bytes()) {
+        if is_outdated && let Ok(entry) = self.tree.entry_at(database.name.as_str().as_bytes()) {
             *cache = Some(CachedEntry { revision, entry: entry.map(Arc::new) });
         }
         cache.as_ref().map(|cached| cached.entry.clone()).ok_or(Errno::EIO)
@@ -332,7 +332,7 @@ impl InodeTable {
     fn drop_if_gone(&self, database: &KnownDatabase) {
         // A count of 0 alone does not prove that the database is unused. The count lacks the references that the kernel
         // got while the inode was an ordinary file's, and those that the previous daemon gave out.
-        if self.is_current(database) || database.files.is_open() {
+        if self.is_current(database) || database.storage.has_open_handles() {
             return;
         }
         let mut table = self.table.write();

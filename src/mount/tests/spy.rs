@@ -74,8 +74,8 @@ impl DatabaseFiles for Spy<dyn DatabaseFiles> {
         position() -> Position;
         exists(kind: FileKind) -> bool;
         unproven_processes() -> Vec<u32>;
-        prove_reach(pid: u32) -> ();
-        await_proof(pid: u32, timeout: Duration, reply: Reply<()>) -> ();
+        note_directory_lookup(pid: u32) -> ();
+        await_directory_lookup(pid: u32, timeout: Duration, reply: Reply<()>) -> ();
         release(kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool;
         flush(kind: FileKind, handle: Handle, owner: Owner) -> ();
         read_wal(read: litefs_py_commit::file_api::WalRead, reply: Reply<Vec<u8>>) -> ();
@@ -84,18 +84,18 @@ impl DatabaseFiles for Spy<dyn DatabaseFiles> {
         truncate(kind: FileKind, handle: Option<Handle>, len: u64, reply: Reply<()>) -> ();
         unlink_file(kind: FileKind, pid: u32, reply: Reply<()>) -> ();
         get_lock(request: LockRequest) -> Option<Conflict>;
-        lock_cache(request: LockRequest) -> Option<File>;
+        create_lock_cache(request: LockRequest) -> Option<File>;
         shm_backing() -> Result<ShmBacking, Errno>;
         set_backing_id(id: Option<u32>) -> ();
-        has_frames() -> bool;
-        is_open() -> bool;
-        is_used() -> bool;
+        has_uncheckpointed_frames() -> bool;
+        has_open_handles() -> bool;
+        is_used_by_sqlite() -> bool;
         is_only_here() -> bool;
         database_use() -> DatabaseUse;
         main_locks() -> Vec<LockRequest>;
         handles_of(kind: FileKind) -> Vec<Handle>;
         has_fenced_handle() -> bool;
-        complete_size() -> Option<u64>;
+        size_after_checkpoint() -> Option<u64>;
         is_main_file_complete() -> bool;
         complete_main_file(reply: Reply<()>) -> ();
         is_used_exclusively_by(pid: u32) -> bool;
@@ -166,12 +166,14 @@ impl DatabaseFiles for Spy<dyn DatabaseFiles> {
         self.1.committed_ms.lock().or_else(|| self.0.committed_ms())
     }
 
-    fn use_shm(&self, through_mount: File) -> Result<(), Errno> {
-        self.0.use_shm(through_mount).inspect(|()| self.1.has_shm.store(true, Ordering::SeqCst))
+    fn map_shm_through_mount(&self, through_mount: File) -> Result<(), Errno> {
+        self.0
+            .map_shm_through_mount(through_mount)
+            .inspect(|()| self.1.has_shm.store(true, Ordering::SeqCst))
     }
 
-    fn use_cache(&self, cache: Arc<dyn KernelCache>) {
+    fn set_kernel_cache(&self, cache: Arc<dyn KernelCache>) {
         *self.1.cache.lock() = Some(Arc::clone(&cache));
-        self.0.use_cache(cache);
+        self.0.set_kernel_cache(cache);
     }
 }

@@ -26,7 +26,7 @@ pub fn describe_application(
         state: application.state(),
         node: application.holder().as_ref().map(name_of),
         epoch: application.active_grant().map(|grant| grant.epoch),
-        grants: application.grants,
+        grants: application.grant_count,
         guards: application.guards.keys().map(name_of).collect(),
         standbys: applications.standbys(application).iter().map(name_of).collect(),
         version: application.version.clone(),
@@ -58,7 +58,7 @@ pub fn describe_operation(operation: &Operation, members: &MemberList) -> Operat
         worker: operation.worker.map(|worker| members.name_of(worker.node)),
         definition: operation.offer.as_ref().map(|offer| offer.definition.clone()),
         fetched: operation.fetched.iter().map(|node| members.name_of(*node)).collect(),
-        before: operation.before,
+        before: operation.saved_in,
         trouble: operation.obstacle(),
     }
 }

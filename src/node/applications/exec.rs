@@ -36,7 +36,7 @@ type Result<T> = std::result::Result<T, ApplicationError>;
 /// Connects to the watchdog on this machine, if this node still has the grant of `epoch`.
 async fn open_here(coordinator: &Coordinator, name: &str, epoch: u64) -> Result<UnixStream> {
     let me = coordinator.context.peers.own_id();
-    if coordinator.applications().holder_in(name, epoch) != Some(me) {
+    if coordinator.applications().node_of_epoch(name, epoch) != Some(me) {
         return Err(unavailable(&format!("{name} has just moved; try again")));
     }
     let root = std::env::var_os(DEV_APPLICATIONS_VARIABLE);
@@ -58,7 +58,7 @@ pub async fn open(
     name: &str,
     epoch: u64,
 ) -> Result<Box<dyn ByteStream>> {
-    let holder = coordinator.applications().holder_in(name, epoch);
+    let holder = coordinator.applications().node_of_epoch(name, epoch);
     let Some(holder) = holder.filter(|holder| *holder != coordinator.context.peers.own_id()) else {
         return Ok(Box::new(open_here(coordinator, name, epoch).await?));
     };

@@ -47,7 +47,7 @@ pub async fn follow_writes(coordinator: Arc<Coordinator>) {
             continue;
         }
         let state = coordinator.context.raft.state();
-        let known = coordinator.context.peers.known();
+        let known = coordinator.context.peers.member_list();
         let last = |node: &NodeId| Some((*node, state.last_transaction_of(*node)?));
         let before = std::mem::replace(&mut sample, known.voters.iter().filter_map(last).collect());
         let all = coordinator.applications();

@@ -81,7 +81,7 @@ impl RestartRequest {
         let deadline = Instant::now() + *time;
         guards.request_restart(name, *epoch);
         while !guards.has_restarted(name, *epoch) {
-            let why = if coordinator.applications().holder_in(name, *epoch).is_none() {
+            let why = if coordinator.applications().node_of_epoch(name, *epoch).is_none() {
                 "has left its machine instead of coming back"
             } else if Instant::now() >= deadline {
                 "is not ready again yet"

@@ -26,7 +26,7 @@ fn waiting(all: &Applications, me: NodeId) -> Vec<String> {
     let is_waiting = |(name, operation): &(&String, &Operation)| {
         operation.is_stuck()
             && operation.can_revert_on(me)
-            && all.get(name).is_some_and(|application| !application.is_fenced(me))
+            && all.get(name).is_some_and(|application| !application.has_blocked_writes(me))
     };
     all.operations().filter(is_waiting).map(|(name, _)| name.clone()).collect()
 }

@@ -126,7 +126,7 @@ impl ApplicationService {
 
     pub fn list(&self) -> Vec<ApplicationStatus> {
         let applications = self.coordinator.applications();
-        let members = self.context.peers.known();
+        let members = self.context.peers.member_list();
         applications
             .all()
             .map(|(name, application)| {
@@ -138,7 +138,7 @@ impl ApplicationService {
     /// The names of the *drained* members, which an operator has emptied of applications, as for maintenance.
     pub fn drained(&self) -> Vec<String> {
         let applications = self.coordinator.applications();
-        let member_list = self.context.peers.known();
+        let member_list = self.context.peers.member_list();
         applications
             .drained()
             .iter()
@@ -186,7 +186,7 @@ impl ApplicationService {
             applications,
             name,
             application,
-            &self.context.peers.known(),
+            &self.context.peers.member_list(),
             self.port_of(name),
         ))
     }
@@ -355,7 +355,7 @@ impl api::Applications for ApplicationService {
         })
     }
 
-    fn act<'a>(
+    fn apply_action<'a>(
         &'a self,
         name: &'a str,
         action: ApplicationAction,
@@ -365,19 +365,19 @@ impl api::Applications for ApplicationService {
     }
 
     fn history(&self, name: &str) -> ReleaseHistory {
-        describe_history(&self.coordinator.applications(), name, &self.context.peers.known())
+        describe_history(&self.coordinator.applications(), name, &self.context.peers.member_list())
     }
 
     fn operations(&self) -> BTreeMap<String, OperationStatus> {
         let applications = self.coordinator.applications();
-        let members = self.context.peers.known();
+        let members = self.context.peers.member_list();
         applications
             .operations()
             .map(|(name, operation)| (name.clone(), describe_operation(operation, &members)))
             .collect()
     }
 
-    fn operate<'a>(
+    fn record_operation_step<'a>(
         &'a self,
         name: &'a str,
         request: OperationRequest,
@@ -402,7 +402,7 @@ impl api::Applications for ApplicationService {
         Box::pin(self.undrain_member(member, wait_max))
     }
 
-    fn report<'a>(
+    fn take_guard_report<'a>(
         &'a self,
         name: &'a str,
         report: GuardReport,
@@ -417,7 +417,7 @@ impl api::Applications for ApplicationService {
     }
 
     /// Waits until a quorum has an application's changes. With write-behind, a guard asks before it passes an answer on.
-    fn settle(&self, request: SettleRequest) -> BoxedFuture<'_, Result<Settled>> {
+    fn await_quorum(&self, request: SettleRequest) -> BoxedFuture<'_, Result<Settled>> {
         Box::pin(async move { self.guards()?.write_behind.settle(request).await })
     }
 
@@ -442,7 +442,7 @@ impl api::Applications for ApplicationService {
     }
 
     /// Withdraws root's approval of an application, which removes it from all machines.
-    fn withdraw(
+    fn withdraw_approval(
         &self,
         name: String,
         revision: u64,

@@ -88,7 +88,7 @@ fn acquire_permit() -> Result<OwnedSemaphorePermit> {
 }
 
 fn holder(coordinator: &Coordinator, name: &str, epoch: u64) -> Result<NodeId> {
-    let holder = coordinator.applications().holder_in(name, epoch);
+    let holder = coordinator.applications().node_of_epoch(name, epoch);
     holder.ok_or_else(|| unavailable("that epoch is not the present one"))
 }
 
@@ -154,7 +154,7 @@ pub async fn open(
     // first detour begins at once too.
     let mut attempts = vec![attempt(holder, Duration::ZERO)];
     let peers = &coordinator.context.peers;
-    let member_list = peers.known();
+    let member_list = peers.member_list();
     let can_make_detour =
         |node: &NodeId| ![holder, peers.own_id()].contains(node) && peers.is_up(*node);
     let mut delay = if peers.is_up(holder) { DETOUR_DELAY } else { Duration::ZERO };
@@ -246,7 +246,7 @@ async fn serve_instance(
     let instance = timeout(OPEN_TIMEOUT, connecting).await.ok()?.ok()?;
     connection.sender.send(Bytes::from_static(ACCEPTED)).await.ok()?;
     let epoch_ends = async {
-        coordinator.until(|applications| applications.holder_in(name, epoch).is_none()).await;
+        coordinator.until(|applications| applications.node_of_epoch(name, epoch).is_none()).await;
         sleep(LINGER_TIME).await;
     };
     let tunnel = Side::tunnel(connection.into_stream());

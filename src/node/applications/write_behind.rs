@@ -23,7 +23,7 @@ use super::messages::unavailable;
 use litefs_py_base::applications::{
     ApplicationError, GuardReport, InstanceReport, SettleRequest, Settled,
 };
-use litefs_py_commit::{AllDatabases, AllPending, Unsettled};
+use litefs_py_commit::{AllDatabases, PendingQueues, Unsettled};
 use litefs_py_files::Files;
 use litefs_py_mesh::output_gate::OutputGate;
 
@@ -38,14 +38,14 @@ pub struct WriteBehind {
 
 impl WriteBehind {
     /// The queues of all epochs. A *counted* queue is one that shares its counters with an output gate.
-    fn pending(&self) -> &AllPending {
+    fn pending(&self) -> &PendingQueues {
         &self.databases.shared().pending
     }
 
     /// Creates the counters that the epoch's output gate shares with this node, and returns their gate id for the guard.
     /// Returns `None` if that fails.
     pub fn create_gate(&self, epoch: u64) -> Option<u32> {
-        match self.pending().open(epoch) {
+        match self.pending().begin_counting_epoch(epoch) {
             Ok(queue) => queue.gate_id(),
             Err(error) => {
                 tracing::warn!(%error, "the counters of an output gate cannot be made beside api.socket");
@@ -107,7 +107,9 @@ impl WriteBehind {
         let queue = match self.pending().counted_queue(epoch) {
             Some(queue) => queue,
             // The grant is valid, so the file of counters must have been removed while the guard was using it.
-            None if self.pending().is_granted(epoch) => self.pending().ensure_counted_queue(epoch),
+            None if self.pending().is_granted(epoch) => {
+                self.pending().begin_counting_in_memory(epoch)
+            }
             None if self.pending().has_ended(epoch) => return Err(lost()),
             // This node has not applied the grant's log entry yet.
             None => return Err(unavailable(&Unsettled::NotYet)),

@@ -156,7 +156,7 @@ impl BackupCluster {
     fn fold_during_pause(&self) {
         if let Some(files) = self.files_with_records() {
             // If the fold fails, the restore point lacks the tree.
-            let _ = self.context.group.pause.admitting_own_tree(|| files.fold_now());
+            let _ = self.context.group.pause.admitting_own_tree(|| files.try_fold());
         }
     }
 
@@ -168,7 +168,7 @@ impl BackupCluster {
     ) -> Result<T, BackupError> {
         let joined = futures::executor::block_on(self.runtime.spawn(task));
         let outcome = joined.unwrap_or(Err(PeerError::Stopping));
-        outcome.map_err(|error| BackupError::NoMajority(error.to_string()))
+        outcome.map_err(|error| BackupError::NoQuorum(error.to_string()))
     }
 }
 
@@ -178,7 +178,7 @@ impl Cluster for BackupCluster {
     }
 
     fn addresses(&self) -> Vec<String> {
-        let member_list = self.context.peers.known();
+        let member_list = self.context.peers.member_list();
         member_list.members.values().map(|member| member.address.clone()).collect()
     }
 
@@ -239,7 +239,11 @@ impl Cluster for BackupCluster {
     fn committed(&self) -> Committed {
         let (state, unfolded_index) = self.state_and_first_unfolded();
         let index = unfolded_index.map_or(state.applied().index, |index| index - 1);
-        Committed { index, databases: versions_in(&state), lacks_records: unfolded_index.is_some() }
+        Committed {
+            index,
+            databases: versions_in(&state),
+            tree_is_behind_log: unfolded_index.is_some(),
+        }
     }
 
     fn inherited_from(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>> {
@@ -255,7 +259,7 @@ impl Cluster for BackupCluster {
     /// Adopts the time on which a quorum of the voters agrees. A witness, which votes but stores no data, counts as
     /// one.
     fn compare_clocks(&self) -> Result<(), BackupError> {
-        let member_list = self.context.peers.known();
+        let member_list = self.context.peers.member_list();
         let others = member_list.voters.iter().filter(|node| **node != self.context.peers.own_id());
         let witness = self.context.raft.witness_unix_ms().map(Clock::at);
         let clocks = others.filter_map(|node| self.health.member(*node).clock).chain(witness);
@@ -264,7 +268,7 @@ impl Cluster for BackupCluster {
         let voters = member_list.voters.len() + usize::from(witness.is_some());
         let clocks_with_own = others_ms.len() + 1;
         if clocks_with_own < QuorumSet::size(voters) {
-            return Err(BackupError::NoMajority("too few voters have told their time".to_owned()));
+            return Err(BackupError::NoQuorum("too few voters have told their time".to_owned()));
         }
         let offset_ms = agreed_offset_ms(&others_ms, voters).ok_or(BackupError::ClocksApart)?;
         *self.time.lock() = AgreedTime::new(signed_unix_ms() + offset_ms);
@@ -275,7 +279,7 @@ impl Cluster for BackupCluster {
     ///
     /// A *claim* is a random number that a leader puts into the Raft log and then into the backup. By it, a cluster
     /// recognises its own backup.
-    fn confirm(&self) -> Result<BackupClaims, BackupError> {
+    fn confirm_and_read_claims(&self) -> Result<BackupClaims, BackupError> {
         let this = self.clone();
         self.block_on(async move {
             let applied = this.context.databases.visibility().until_applied(ANSWER_TIMEOUT).await;
@@ -331,7 +335,7 @@ impl Cluster for BackupCluster {
     /// it.
     fn read_block(&self, block: &Block) -> Result<Option<Content>, BackupError> {
         let files = self.files()?;
-        match files.fetcher.fetch_block(block) {
+        match files.fetcher.fetch_now(block) {
             // The block expired before this node fetched it. The next attempt begins with a newer tree.
             Err(_) if !files.retention.has_block(block.id).unwrap_or(false) => Err(tree_is_busy()),
             // No node provides the block. Skip it, or it would keep all later files out of the backup. A leader without
@@ -498,7 +502,11 @@ impl ReadTransaction for Transaction<'_> {
         if !store.scrubber().is_corrupt(pgno).unwrap_or(false) {
             return Err(BackupError::Busy(name));
         }
-        context.databases.shared().corrupt.add((name.clone(), self.version().incarnation, pgno));
+        context.databases.shared().corrupt_pages.add((
+            name.clone(),
+            self.version().incarnation,
+            pgno,
+        ));
         Err(BackupError::CorruptPage { name, pgno })
     }
 }

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 use super::messages::{ANSWER_TIMEOUT, DrillCall, DrillOrder, DrillStage};
 use crate::parts::NodeContext;
 use litefs_py_backup::{
-    BackupError, BlockCheck, Catalog, Cluster, DrillFindings, Target, UploadProgress, Uploader,
+    BackupError, Catalog, Cluster, DrillFindings, DrillOptions, Target, UploadProgress, Uploader,
     drill,
 };
 use litefs_py_base::{DatabaseName, NodeId, panics};
@@ -141,7 +141,7 @@ impl Drills {
             return if is_retry_due { order_for_all() } else { None };
         }
         // `proven_ms` is the time at which a drill of all databases last passed.
-        if progress.proven_ms.is_none_or(|ms| age(ms) >= settings.drill_interval) {
+        if progress.last_good_drill_ms.is_none_or(|ms| age(ms) >= settings.drill_interval) {
             return order_for_all();
         }
 
@@ -260,7 +260,7 @@ impl Drills {
             (line.incarnation == local.incarnation).then_some(local.position)
         };
         // The drill also checks the blocks in which large files are stored, but does not read all of them each time.
-        let blocks = BlockCheck { list: &TreeCopy::used_blocks, reads_all: false };
+        let blocks = DrillOptions { list_blocks: &TreeCopy::used_blocks, is_exhaustive: false };
         Ok(drill(&target, &catalog, order.only.as_ref(), &self.scratch, &position_of, blocks))
     }
 }

@@ -18,7 +18,7 @@ use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position};
 use litefs_py_config::Config;
 use litefs_py_logic::cluster::{DatabaseState, State};
 use litefs_py_members::remembered;
-use litefs_py_raft::{Member, Members, found_group};
+use litefs_py_raft::{Member, Members, create_group};
 use litefs_py_store::DatabaseMetadata;
 
 /// The name, position and size of a database with which a new Raft log begins.
@@ -50,7 +50,7 @@ pub fn initial_state<'a>(
             .insert(name.clone(), DatabaseState { incarnation, position, page_size, pages, index });
         let (stored_incarnation, applied) = match role {
             GroupRole::Founder => (incarnation, EntryId { term, index }),
-            GroupRole::Newcomer => (Incarnation::UNNAMED, EntryId::default()),
+            GroupRole::Newcomer => (Incarnation::UNASSIGNED, EntryId::default()),
         };
         metadata.push(DatabaseMetadata {
             name: name.clone(),
@@ -80,7 +80,7 @@ pub(super) fn create_group(
         let voters = members.keys().copied().collect();
         (members, voters)
     };
-    Ok(found_group(directory, NodeId(config.node.id), &members, &voters, state)?)
+    Ok(create_group(directory, NodeId(config.node.id), &members, &voters, state)?)
 }
 
 pub fn configured_members(config: &Config) -> Members {

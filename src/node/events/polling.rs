@@ -36,7 +36,7 @@ pub fn changes(engine: Arc<dyn Engine>, filter: EventFilter, missed: bool) -> Ev
             return vec![EventData::State(ClusterState { missed, ..now.clone() })];
         };
         let mut all = differences(before, now);
-        all.retain(|data| wanted.has_type(data.event_type()));
+        all.retain(|data| wanted.passes_type(data.event_type()));
         all
     };
     poll(move || state_of(&*engine, &filter), report)
@@ -68,7 +68,7 @@ fn poll<T: PartialEq + Send + 'static>(
 /// Reads the state, with the databases that pass the filter. Returns `None` if the engine cannot list them now.
 fn state_of(engine: &dyn Engine, filter: &EventFilter) -> Option<ClusterState> {
     let databases =
-        engine.databases().ok()?.into_iter().filter(|one| filter.has_database(&one.name));
+        engine.databases().ok()?.into_iter().filter(|one| filter.passes_database(&one.name));
     let databases = databases.map(|one| DatabasePosition {
         database: one.name,
         incarnation: one.incarnation,

@@ -17,7 +17,9 @@ use litefs_py_base::{DatabaseName, EntryId, Incarnation, Position};
 use litefs_py_events::{Backlog, EventPayload, Placement, read_backlog, write_backlog};
 use litefs_py_logic::cluster::State;
 use litefs_py_logic::cluster::applications::Applications;
-use litefs_py_raft::{Applied, IncomingDatabase, Membership, Offered, Pages, Replica};
+use litefs_py_raft::{
+    Applied, IncomingDatabase, Membership, OutgoingDatabase, PageReader, Replica,
+};
 
 /// How many changes of the applications may wait for their reader.
 const CHANGES_MAX: usize = 1024;
@@ -123,16 +125,16 @@ impl Replica for Recorder {
     }
 
     // The remaining methods serve the transfer of snapshots, and cause no events.
-    fn offer(
+    fn open_for_sending(
         &self,
         name: &DatabaseName,
         incarnation: Incarnation,
         at_least: u64,
-    ) -> io::Result<Offered> {
-        self.databases.offer(name, incarnation, at_least)
+    ) -> io::Result<OutgoingDatabase> {
+        self.databases.open_for_sending(name, incarnation, at_least)
     }
 
-    fn open_local_pages(&self, name: &DatabaseName) -> Option<Box<dyn Pages>> {
+    fn open_local_pages(&self, name: &DatabaseName) -> Option<Box<dyn PageReader>> {
         self.databases.open_local_pages(name)
     }
 
@@ -140,7 +142,7 @@ impl Replica for Recorder {
         self.databases.is_at(name, incarnation, position)
     }
 
-    fn note_snapshot_sent(&self) {
-        self.databases.note_snapshot_sent();
+    fn note_snapshot_begun(&self) {
+        self.databases.note_snapshot_begun();
     }
 }

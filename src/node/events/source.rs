@@ -68,8 +68,8 @@ impl EventSource {
     /// Returns the current databases, leader, members and applications as one event.
     pub fn state(&self, filter: &EventFilter, missed: Missed) -> EventBatch {
         let state = self.context.raft.state();
-        let known = self.context.peers.known();
-        let databases = state.databases().filter(|(name, _)| filter.has_database(name));
+        let known = self.context.peers.member_list();
+        let databases = state.databases().filter(|(name, _)| filter.passes_database(name));
         let databases = databases.map(|(name, logged)| DatabasePosition {
             database: name.clone(),
             incarnation: logged.incarnation,
@@ -163,7 +163,7 @@ impl EventSource {
                 }
             }
             // While this node is cut off from the quorum, the silence of the others proves nothing, so the wait goes on.
-            if !self.context.group.in_touch() {
+            if !self.context.group.has_quorum_contact() {
                 deadline = Instant::now() + MEMBER_TIMEOUT;
             }
             sleep(RETRY_DELAY).await;
@@ -173,7 +173,7 @@ impl EventSource {
 
     /// Converts an item of the backlog into the event that clients get.
     pub async fn event_of(&self, record: EventRecord) -> Event {
-        let data = match record.fact {
+        let data = match record.payload {
             EventPayload::Position { database, incarnation, position } => {
                 let database = Arc::unwrap_or_clone(database);
                 EventData::Position(DatabasePosition { database, incarnation, position })
@@ -222,7 +222,7 @@ impl EventSource {
         // It fails only when the node stops.
         let _ = databases.applied().wait_for(|entry| entry.index >= index).await;
         for database in positions.iter().filter_map(|changed| databases.find(&changed.database)) {
-            database.state().until_shown(index).await;
+            database.state().until_visible(index).await;
         }
     }
 }

@@ -30,9 +30,9 @@ pub async fn subscribe(
     start: EventStart,
     filter: EventFilter,
 ) -> EventStream {
-    let health = filter.has_type(EventType::Health).then(|| polling::health(Arc::clone(engine)));
+    let health = filter.passes_type(EventType::Health).then(|| polling::health(Arc::clone(engine)));
     let history = Arc::clone(&source.context.leaders.history);
-    let incidents = filter.has_type(EventType::Incident).then(|| follow_incidents(history));
+    let incidents = filter.passes_type(EventType::Incident).then(|| follow_incidents(history));
     let changes = match source.context.config.engine {
         EngineKind::Embedded => from_log(Arc::clone(source), start, filter).await,
         // LiteFS's transactions are not in the Raft log, so its changes are found by polling. Such a stream cannot
@@ -95,8 +95,8 @@ impl Subscription {
         };
         let mut events = Vec::new();
         for record in records.records {
-            if filter.has_type(record.fact.event_type())
-                && record.fact.database().is_none_or(|name| filter.has_database(name))
+            if filter.passes_type(record.payload.event_type())
+                && record.payload.database().is_none_or(|name| filter.passes_database(name))
             {
                 events.push(source.event_of(record).await);
             }

@@ -63,7 +63,7 @@ impl Comparison {
     /// Finds out which databases differ. The list stays empty if the member does not answer.
     async fn describe(&self, node: NodeId) -> DataDifference {
         let theirs = PositionsCall::call(&self.context.peers, node, &(), POSITIONS_TIMEOUT).await;
-        let databases = theirs.map_or_default(|theirs| self.positions().differences(&theirs));
+        let databases = theirs.map_or_default(|theirs| self.positions().suspect_databases(&theirs));
         self.view.difference_from(node, databases)
     }
 }

@@ -36,7 +36,7 @@ use litefs_py_api::Engine;
 use litefs_py_base::NodeId;
 use litefs_py_base::engine::{DiskCondition, StopCheck};
 use litefs_py_config::ChangeError;
-use litefs_py_logic::cluster::{CRASH_RETURN_TIME, RETURN_TIME};
+use litefs_py_logic::cluster::{CRASH_RESTART_GRACE, PLANNED_RESTART_GRACE};
 use litefs_py_mesh::{Call, PeerEvent};
 
 /// How often new members are looked for.
@@ -165,8 +165,8 @@ impl HealthExchange {
         if let Some(info) = &message.info {
             let grace_period = match info.restart {
                 RestartSupport::Impossible => Duration::ZERO,
-                RestartSupport::Possible => CRASH_RETURN_TIME,
-                RestartSupport::Announced => RETURN_TIME,
+                RestartSupport::Possible => CRASH_RESTART_GRACE,
+                RestartSupport::Announced => PLANNED_RESTART_GRACE,
             };
             self.context.arbiter.set_return_time(node, grace_period);
         }
@@ -238,7 +238,7 @@ impl HealthExchange {
             }
             (name, sample.member)
         };
-        let known = self.context.peers.known();
+        let known = self.context.peers.member_list();
         let asked: Vec<_> =
             known.members.iter().map(|(id, member)| ask(*id, member.name.clone())).collect();
         ClusterHealth(join_all(asked).await.into_iter().collect())

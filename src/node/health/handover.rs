@@ -74,7 +74,7 @@ impl Handover {
                 && health.disk_of(node).is_none_or(|disk| !disk.is_slow())
         };
         // With the vote of a witness, the other one of two nodes can be elected alone.
-        let can_borrow = self.context.raft.witness().is_some_and(|witness| {
+        let can_borrow = self.context.raft.witness_report().is_some_and(|witness| {
             witness.votes
                 && witness.problem.is_none()
                 && witness.holder != Some(self.context.peers.own_id())

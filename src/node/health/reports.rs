@@ -41,7 +41,7 @@ pub async fn collect_reports(peers: &Peers, own: &OwnHealth) -> Vec<ReportedNode
         let error = report.as_ref().err().map(ToString::to_string);
         ReportedNode { name, error, report: report.ok() }
     };
-    let known = peers.known();
+    let known = peers.member_list();
     let asked: Vec<_> = known.members.iter().map(|(id, it)| one(*id, it.name.clone())).collect();
     join_all(asked).await
 }

@@ -95,7 +95,7 @@ impl HealthView {
 
     /// Returns the health of all members, by name.
     pub fn conditions(&self) -> ClusterHealth {
-        let known = self.context.peers.known();
+        let known = self.context.peers.member_list();
         ClusterHealth(
             known
                 .members
@@ -155,7 +155,7 @@ impl HealthView {
         own_digests: &BTreeMap<String, String>,
         leader: Option<NodeId>,
     ) -> Vec<ConfigDifference> {
-        let known = self.context.peers.known();
+        let known = self.context.peers.member_list();
         let others =
             self.context.peers.others().into_iter().filter(|node| self.context.peers.is_up(*node));
         let members = self.members.lock();

@@ -70,7 +70,7 @@ impl IncidentGossip {
             return Ok(());
         }
         // `update` serves only to read the list under its lock.
-        let entries = self.history.update(|list| list.entries().to_vec());
+        let entries = self.history.with_incidents(|list| list.entries().to_vec());
         IncidentsCall::call(&self.peers, node, &entries, ANSWER_TIMEOUT).await
     }
 }

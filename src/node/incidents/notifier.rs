@@ -24,7 +24,9 @@ use litefs_py_base::console::TestDelivery;
 use litefs_py_base::engine::{ProblemKind, SafetyProblem, Status};
 use litefs_py_config::{Config, Receiver, SecretUrl};
 use litefs_py_events::incidents::{IncidentEntry, ReportingScope};
-use litefs_py_events::messages::{Message, MessageScheduler, Recipient, call_heartbeat, deliver};
+use litefs_py_events::messages::{
+    Message, MessageReceiver, MessageScheduler, call_heartbeat, deliver,
+};
 use litefs_py_members::History;
 use litefs_py_mesh::{Call, calls};
 
@@ -140,11 +142,11 @@ impl Notifier {
         // A delivery records its success in the history before it leaves `busy`. So `busy` is read first. In the other
         // order, a delivery that ends in between would look neither recorded nor busy, and be repeated.
         let busy = self.busy.lock().clone();
-        self.history.update(|list| {
+        self.history.with_incidents(|list| {
             for receiver in &config.notify {
                 let Some(channel) = receiver.channel() else { continue };
                 let (id, name) = (&channel.id(), &channel.to_string());
-                let recipient = Recipient { id, name, after: receiver.after };
+                let recipient = MessageReceiver { id, name, after: receiver.after };
                 // These are the incidents about which this receiver is owed a message.
                 let owed = MessageScheduler { status, list, scope, now_ms }.due(&recipient);
                 if busy.contains(name) || owed.is_empty() {
@@ -152,7 +154,8 @@ impl Notifier {
                 }
                 // The history gets an entry for the attempt now, and one for the delivery once that has succeeded.
                 list.merge(owed.iter().flat_map(|incident| incident.attempted(id, now_ms)));
-                let summaries = owed.iter().map(|incident| incident.summary(now_ms)).collect();
+                let summaries =
+                    owed.iter().map(|incident| incident.combined_incident(now_ms)).collect();
                 let message = Arc::new(Message::from_incidents(summaries, status));
                 let delivery = Delivery::Message(receiver.clone(), message);
                 let on_success =
@@ -188,7 +191,7 @@ impl Notifier {
                 sleep(RETRY_DELAY).await;
             } else {
                 this.failures.lock().remove(&destination);
-                this.history.update(|list| list.merge(on_success));
+                this.history.with_incidents(|list| list.merge(on_success));
                 sleep(pause).await;
             }
             this.busy.lock().remove(&destination);
@@ -217,7 +220,7 @@ impl Notifier {
             };
             if deliveries.is_empty() { failed("it has no receiver".to_owned()) } else { deliveries }
         };
-        let members: Vec<_> = self.context.peers.known().members.keys().copied().collect();
+        let members: Vec<_> = self.context.peers.member_list().members.keys().copied().collect();
         join_all(members.into_iter().map(ask)).await.concat()
     }
 

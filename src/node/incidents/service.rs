@@ -92,7 +92,7 @@ impl IncidentService {
             let (reporting_scope, now_ms) = (self.reporting_scope(&status), signed_unix_ms());
             let receivers = self.notifier.receivers();
             self.activity.update(&status);
-            let goes_on = self.history.update(|list| {
+            let goes_on = self.history.with_incidents(|list| {
                 // What a node sees while it stops says nothing about the cluster.
                 if self.stop_announced.load(Ordering::SeqCst) {
                     return false;
@@ -150,12 +150,12 @@ impl IncidentService {
             let apply_context = ApplyContext {
                 index,
                 now_ms: signed_unix_ms(),
-                name: &self.context.config.node.name,
+                own_name: &self.context.config.node.name,
                 name_of: &name_of,
-                active_ms: self.activity.last_ms(),
+                last_local_activity_ms: self.activity.last_ms(),
             };
             let receivers = self.notifier.receivers();
-            self.history.update(|list| {
+            self.history.with_incidents(|list| {
                 let incidents = instances.apply((&before, &after), &apply_context, list);
                 // While a starting node replays its log, the changes are old and would get the wrong time. They only update
                 // `instances`, and are not recorded.
@@ -177,7 +177,7 @@ impl IncidentService {
             signed_unix_ms(),
             &self.context.config.node.name,
         );
-        self.history.update(|list| list.begin(stop));
+        self.history.with_incidents(|list| list.begin(stop));
         let announced = async { tokio::join!(self.history.save(), self.gossip.inform_all()) };
         // If the note is lost, the operator gets a needless message.
         let _ = timeout(ANNOUNCEMENT_TIMEOUT, announced).await;
@@ -198,7 +198,7 @@ impl IncidentService {
     }
 
     pub fn merge(&self, entries: Vec<IncidentEntry>) {
-        self.history.update(|list| list.merge(entries));
+        self.history.with_incidents(|list| list.merge(entries));
     }
 }
 

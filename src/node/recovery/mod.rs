@@ -119,7 +119,7 @@ pub fn recover(
         let new_members = sole_member_list(config, &survivor);
         store_recovery(directory, &recovered, &new_members)
             .map_err(NodeError::io("record the recovery"))?;
-        members::remember(config, &new_members);
+        members::save_founding_file(config, &new_members);
     }
     Ok(recovered)
 }
@@ -152,7 +152,7 @@ pub async fn probe_voters(
 ) -> Result<(Vec<String>, bool), NodeError> {
     let roster = Roster::open(config, directory.part(MEMBERS_FILE), members::remembered(config));
     let mesh = make_mesh(config, &roster, &Certificates::read(config)?)?;
-    let known = roster.now();
+    let known = roster.current();
     let others = roster.other_voters(NodeId(config.node.id));
     let started = Instant::now();
     while started.elapsed() < CONNECT_TIMEOUT

@@ -254,7 +254,7 @@ fn serve_outage_problem(conditions: &ClusterHealth) -> Option<Problem> {
 /// group unless it can run all of it.
 fn tie_problem(application: &ApplicationStatus, status: &Status) -> Option<Problem> {
     let name = &application.name;
-    let ties = application.ties();
+    let ties = application.colocated_applications();
     let is_partner = |other: &&ApplicationStatus| {
         ties.contains(&other.name) && other.state == ApplicationState::Running
     };

@@ -35,7 +35,7 @@ use tokio::sync::{RwLock, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::joining::Joining;
+use super::joining::Participation;
 use super::status::quorum_age;
 use super::timers::Timers;
 use super::view::CoreState;
@@ -47,7 +47,7 @@ use crate::log::Log;
 use crate::spare_streams::SpareStreams;
 use crate::state_machine::Raft;
 use crate::wire::{WireVote, WireVoteRequest, WireVoteResponse};
-use crate::witness::Proxy;
+use crate::witness::WitnessProxy;
 use litefs_py_base::{NodeId, panics};
 use litefs_py_mesh::Call;
 
@@ -75,10 +75,9 @@ pub struct Elections {
     links: Arc<dyn Links>,
     log: Log,
     /// Says whether this node may vote at all. It may not while it recovers a lost log.
-    // RENAME joining -> participation
-    joining: Arc<Joining>,
+    participation: Arc<Participation>,
     /// In a two-node cluster: casts the vote of the third voter, the witness, while this node has borrowed it.
-    witness_proxy: Arc<Proxy>,
+    witness_proxy: Arc<WitnessProxy>,
     /// Whether this node must not campaign yet, because it has just started. [`Self::release`] ends that.
     is_held: AtomicBool,
     /// How many pre-votes this node has granted to better candidates, which have a longer log or a lower id. If this grows
@@ -97,8 +96,8 @@ impl Elections {
         config: &RaftConfig,
         links: &Arc<dyn Links>,
         log: &Log,
-        joining: &Arc<Joining>,
-        witness_proxy: &Arc<Proxy>,
+        joining: &Arc<Participation>,
+        witness_proxy: &Arc<WitnessProxy>,
         is_held: bool,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -107,7 +106,7 @@ impl Elections {
             spare_streams: SpareStreams::new(links),
             links: Arc::clone(links),
             log: log.clone(),
-            joining: Arc::clone(joining),
+            participation: Arc::clone(joining),
             witness_proxy: Arc::clone(witness_proxy),
             is_held: AtomicBool::new(is_held),
             concessions: AtomicU64::new(0),
@@ -257,7 +256,7 @@ impl Elections {
         !view.is_leader
             && voters.contains(&NodeId(self.id))
             && voters.len() > 1
-            && self.joining.is_member()
+            && self.participation.is_full_member()
             && !self.is_held.load(Ordering::Relaxed)
     }
 
@@ -271,7 +270,7 @@ impl Elections {
             Some((voter, call.await.ok()?.granted))
         };
         // The witness is never asked. If this node has borrowed its vote, that counts towards the quorum already.
-        let quorum = view.quorum(self.witness_proxy.voter());
+        let quorum = view.quorum(self.witness_proxy.borrowed_voter_id());
         let mut agreed = BTreeSet::from([NodeId(self.id)]);
         let mut answers: FuturesUnordered<_> =
             quorum.voters().difference(&agreed).copied().map(ask).collect();
@@ -294,7 +293,11 @@ impl Elections {
             }
         }
         // A node does not elect itself if it has heard of a commit that its own log lacks.
-        if self.joining.may_elect(request.last).is_ok() { PreVote::Won } else { PreVote::Refused }
+        if self.participation.may_elect(request.last).is_ok() {
+            PreVote::Won
+        } else {
+            PreVote::Refused
+        }
     }
 
     /// Makes openraft begin a new term after that of `last_vote`. Returns when this node has stored its new vote.
@@ -302,7 +305,7 @@ impl Elections {
         let started = if last_vote.committed {
             // A committed vote means that this node follows a leader, and openraft's own long timer then still forbids an
             // election. Only a transfer of leadership overrides that, so this node sends one to itself.
-            let request = TransferLeaderRequest::new(last_vote.vote(), self.id, None);
+            let request = TransferLeaderRequest::new(last_vote.into_openraft(), self.id, None);
             raft.handle_transfer_leader(request).await.map(drop)
         } else {
             raft.trigger().elect(false).await

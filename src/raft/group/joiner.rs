@@ -26,7 +26,7 @@ use tokio::sync::watch::Receiver;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::joining::{JoinStatus, Joining};
+use super::joining::{JoinStatus, Participation};
 use super::members::bootstrap;
 use crate::endpoints::{JoiningCall, ReadIndexCall};
 use crate::links::Links;
@@ -60,8 +60,7 @@ enum Assessment {
 
 /// The task that takes a node without a log through the steps of joining.
 pub struct Joiner {
-    // RENAME joining -> participation
-    pub joining: Arc<Joining>,
+    pub participation: Arc<Participation>,
     pub raft: Raft,
     pub log: Log,
     pub links: Arc<dyn Links>,
@@ -92,12 +91,12 @@ impl Joiner {
         // Step 1: ask until the answers allow a decision. `new` says whether the whole group is new.
         let new = loop {
             let statuses = self.ask().await;
-            let own = self.joining.join_status(&self.log);
+            let own = self.participation.join_status(&self.log);
             let is_reminder_due = Instant::now() >= reminder_due;
             match assess(own, &statuses, self.peers.len() + 1, self.founded) {
                 Assessment::GroupIsNew => break true,
                 Assessment::Follow { from_term } => {
-                    self.joining.follow(from_term);
+                    self.participation.follow(from_term);
                     break false;
                 }
                 Assessment::LogIsLost if is_reminder_due => {
@@ -132,7 +131,7 @@ impl Joiner {
             self.catch_up().await;
         }
         // Step 3: vote and campaign from now on.
-        self.joining.joined()?;
+        self.participation.become_full_member()?;
         self.raft.runtime_config().elect(true);
         if new && let Some(members) = self.bootstrap.take() {
             let begun = bootstrap(&self.raft, members).await;

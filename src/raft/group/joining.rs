@@ -59,8 +59,7 @@ enum Phase {
 }
 
 /// Says whether this node may vote and accept entries.
-// RENAME Joining -> Participation
-pub struct Joining {
+pub struct Participation {
     /// The path of the file `joining`.
     mark: PathBuf,
     phase: Mutex<Phase>,
@@ -68,7 +67,7 @@ pub struct Joining {
     known_commit: Mutex<Option<EntryId>>,
 }
 
-impl Joining {
+impl Participation {
     /// Reads the phase from the directory, and must be called before the log is opened. A node with an `empty`
     /// directory has to join, unless it has `nothing_to_forget`: it is alone, or its id was never used before.
     pub fn open(directory: &Path, empty: bool, nothing_to_forget: bool) -> io::Result<Self> {
@@ -81,14 +80,13 @@ impl Joining {
         Ok(Self { mark, phase: Mutex::new(phase), known_commit: Mutex::default() })
     }
 
-    // RENAME is_member -> is_full_member
-    pub fn is_member(&self) -> bool {
+    pub fn is_full_member(&self) -> bool {
         *self.phase.lock() == Phase::Member
     }
 
     /// Whether this node may vote and lead.
     pub fn may_vote(&self) -> Result<(), LinkError> {
-        if self.is_member() {
+        if self.is_full_member() {
             return Ok(());
         }
         Err(LinkError::new("no vote: this node began without a log and has not caught up yet"))
@@ -134,7 +132,7 @@ impl Joining {
     pub fn join_status(&self, log: &Log) -> JoinStatus {
         let term = log.vote().map_or(0, |vote| vote.term);
         let last = log.last().max(log.purged());
-        JoinStatus { joining: !self.is_member(), term, last }
+        JoinStatus { joining: !self.is_full_member(), term, last }
     }
 
     /// From now on this node takes entries of leaders from this term on.
@@ -143,8 +141,7 @@ impl Joining {
     }
 
     /// From now on this node is a full member.
-    // RENAME joined -> become_full_member
-    pub fn joined(&self) -> io::Result<()> {
+    pub fn become_full_member(&self) -> io::Result<()> {
         off_worker(|| {
             fs::remove_file(&self.mark)?;
             self.mark.parent().map_or(Ok(()), sync_directory)
@@ -179,19 +176,25 @@ mod tests {
     #[test]
     fn the_joining_file_stays_until_the_node_has_joined() {
         let directory = tempfile::tempdir().unwrap();
-        assert!(Joining::open(directory.path(), true, true).unwrap().is_member(), "it is alone");
-        assert!(Joining::open(directory.path(), false, false).unwrap().is_member(), "it has a log");
-        assert!(!Joining::open(directory.path(), true, false).unwrap().is_member());
+        assert!(
+            Participation::open(directory.path(), true, true).unwrap().is_full_member(),
+            "it is alone"
+        );
+        assert!(
+            Participation::open(directory.path(), false, false).unwrap().is_full_member(),
+            "it has a log"
+        );
+        assert!(!Participation::open(directory.path(), true, false).unwrap().is_full_member());
         // The node restarts with only a part of the log.
-        let joining = Joining::open(directory.path(), false, false).unwrap();
+        let joining = Participation::open(directory.path(), false, false).unwrap();
         assert!(joining.may_vote().is_err());
         assert!(joining.may_append(9).is_err());
         joining.follow(5);
         assert!(joining.may_append(4).is_err());
         assert!(joining.may_append(5).is_ok());
         assert!(joining.may_vote().is_err());
-        joining.joined().unwrap();
+        joining.become_full_member().unwrap();
         assert!(joining.may_vote().is_ok() && joining.may_append(0).is_ok());
-        assert!(Joining::open(directory.path(), false, false).unwrap().is_member());
+        assert!(Participation::open(directory.path(), false, false).unwrap().is_full_member());
     }
 }

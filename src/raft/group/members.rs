@@ -13,7 +13,7 @@ use crate::state_machine::Raft;
 use crate::types::{Member, Members, Proposal};
 use crate::{ProposeError, RaftError};
 use litefs_py_base::NodeId;
-use litefs_py_logic::cluster::{Change, Refused};
+use litefs_py_logic::cluster::{Change, ChangeRefusal};
 
 /// What becomes of the members that lose their vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub enum FormerVoters {
 pub async fn change_registry(
     raft: &Raft,
     change: Change,
-) -> Result<Result<(), Refused>, ProposeError> {
+) -> Result<Result<(), ChangeRefusal>, ProposeError> {
     match raft.client_write(Proposal::Change(change)).await {
         Ok(response) => Ok(response.data.0.map_or(Ok(()), Err)),
         Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {

@@ -35,7 +35,7 @@ use crate::links::Links;
 use crate::state_machine::Raft;
 use crate::types::entry_id;
 use crate::wire::{WireAppend, WireAppended, WireVote};
-use crate::witness::Proxy;
+use crate::witness::WitnessProxy;
 use litefs_py_base::{EntryId, NodeId, QuorumSet};
 use litefs_py_mesh::Call;
 
@@ -66,12 +66,16 @@ impl ReadIndex {
     }
 
     /// Returns the read index, or fails unless a quorum confirms that this node leads.
-    pub async fn read(&self, raft: &Raft, witness_proxy: &Proxy) -> Result<EntryId, RaftError> {
+    pub async fn read(
+        &self,
+        raft: &Raft,
+        witness_proxy: &WitnessProxy,
+    ) -> Result<EntryId, RaftError> {
         let index = unconfirmed_index(raft).await?;
         // In openraft, a committed vote identifies a leader in its term.
         let vote = WireVote { term: index.term, node: self.own_id.0, committed: true };
         let mut server = raft.server_metrics();
-        let borrowed_vote = witness_proxy.voter();
+        let borrowed_vote = witness_proxy.borrowed_voter_id();
         let view = CoreState::read(raft).await?;
         // The borrowed vote counts only if this node is still the leader of that term.
         let quorum = view.quorum(if view.vote == vote { borrowed_vote } else { None });

@@ -110,23 +110,25 @@ pub async fn until(
 }
 
 /// Starts the tasks that follow the leader and the members. Returns their two channels, and the tasks.
-// RENAME start -> spawn_publishers
-pub fn start(
+pub fn spawn_publishers(
     raft: &Raft,
     applied: watch::Receiver<Option<EntryId>>,
 ) -> (watch::Receiver<Leadership>, watch::Receiver<Membership>, [JoinHandle<()>; 2]) {
     let (leadership_sender, leadership_receiver) = watch::channel(Leadership::default());
     let (members_sender, members_receiver) = watch::channel(Membership::default());
     let tasks = [
-        tokio::spawn(panics::watch_task(leadership(raft.clone(), applied, leadership_sender))),
-        tokio::spawn(panics::watch_task(membership(raft.clone(), members_sender))),
+        tokio::spawn(panics::watch_task(publish_leadership(
+            raft.clone(),
+            applied,
+            leadership_sender,
+        ))),
+        tokio::spawn(panics::watch_task(publish_membership(raft.clone(), members_sender))),
     ];
     (leadership_receiver, members_receiver, tasks)
 }
 
 /// Publishes each change of the leader.
-// RENAME leadership -> publish_leadership
-async fn leadership(
+async fn publish_leadership(
     raft: Raft,
     mut applied: watch::Receiver<Option<EntryId>>,
     leadership: watch::Sender<Leadership>,
@@ -163,8 +165,7 @@ async fn leadership(
 }
 
 /// Publishes each change of the members.
-// RENAME membership -> publish_membership
-async fn membership(raft: Raft, members: watch::Sender<Membership>) {
+async fn publish_membership(raft: Raft, members: watch::Sender<Membership>) {
     let mut server = raft.server_metrics();
     loop {
         let now = Membership::from_stored(&server.borrow_and_update().membership_config);

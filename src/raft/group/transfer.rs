@@ -75,5 +75,5 @@ async fn resign(raft: Raft, to: NodeId, patience: Duration) {
     let vote = WireVote { term, node: to.0, committed: false };
     let request = WireVoteRequest { vote, last: Some(EntryId { term, index: 0 }), transfer: true };
     // An error means that Raft has stopped.
-    let _ = raft.vote(request.request(view.vote)).await;
+    let _ = raft.vote(request.into_openraft(view.vote)).await;
 }

@@ -41,8 +41,7 @@ const SAMPLE_ENTRIES: u64 = 48;
 
 /// Both sides of the comparison: it samples this node's log for a leader, and on the leader it checks the followers'
 /// samples.
-// RENAME History -> ForkDetector
-pub struct History {
+pub struct ForkDetector {
     log: Log,
     links: Arc<dyn Links>,
     pub landmarks: Landmarks,
@@ -50,7 +49,7 @@ pub struct History {
     forked: Mutex<BTreeSet<NodeId>>,
 }
 
-impl History {
+impl ForkDetector {
     pub fn open(directory: &Path, log: &Log, links: &Arc<dyn Links>) -> Arc<Self> {
         Arc::new(Self {
             log: log.clone(),
@@ -77,7 +76,7 @@ impl History {
             digests.extend(self.log.digests(end.saturating_sub(SAMPLE_ENTRIES)..end));
         }
         let term = self.log.vote().map_or(0, |vote| vote.term);
-        Sample { term, committed, marks: digests }
+        Sample { term, committed, digests }
     }
 
     /// On the leader with this vote: compares the follower's history with its own. At a fork, it tells the follower to
@@ -110,10 +109,10 @@ impl History {
         let landmarks = self.landmarks.all();
         let is_committed =
             |id: &EntryId| sample.committed.is_some_and(|committed| id.index <= committed.index);
-        let ids = sample.marks.iter().map(|digest| digest.id).chain(sample.committed);
+        let ids = sample.digests.iter().map(|digest| digest.id).chain(sample.committed);
         let lacked = ids.filter(|id| is_committed(id) && self.lacks(*id, &landmarks));
         let changed =
-            sample.marks.iter().filter(|theirs| self.has_other_content(theirs, &landmarks));
+            sample.digests.iter().filter(|theirs| self.has_other_content(theirs, &landmarks));
         lacked.chain(changed.map(|digest| digest.id)).map(|id| id.index).min()
     }
 
@@ -170,8 +169,7 @@ pub struct Sample {
     pub committed: Option<EntryId>,
     /// The digests of its newest landmarks, and of the entries before `committed` and before the end of its log.
     #[serde(rename = "marks")]
-    // RENAME marks -> digests
-    pub marks: Vec<EntryDigest>,
+    pub digests: Vec<EntryDigest>,
 }
 
 /// What a leader tells a follower about their histories.

@@ -46,7 +46,7 @@ use tokio::sync::watch;
 use self::disk::Disk;
 use self::memory::{Memory, RecordLocation, Slot};
 use self::recover::recover;
-use self::segments::{JanitorJobs, Segment};
+use self::segments::{JanitorHandle, Segment};
 use self::staged::{StagedFiles, StagedName};
 use self::writer::Writer;
 use crate::types::Entry;
@@ -218,7 +218,7 @@ impl Log {
             sync_timer: SyncTimer::default(),
         });
         // The janitor prepares new segments and removes purged ones, so that the writer need not wait for that.
-        let janitor = JanitorJobs::start(
+        let janitor = JanitorHandle::start(
             Arc::clone(&disk),
             config.segment,
             recovered.spares,
@@ -364,8 +364,7 @@ impl Log {
 
     /// Notes that the state file and all databases durably hold the effects of the entries up to `index`, so that a
     /// purge of these loses nothing.
-    // RENAME state_is_durable -> note_state_file_reaches
-    pub fn state_is_durable(&self, index: u64) {
+    pub fn note_state_file_reaches(&self, index: u64) {
         let next = index.saturating_add(1);
         self.shared.first_unsaved_index.send_if_modified(|now| {
             let has_advanced = next > *now;
@@ -381,8 +380,7 @@ impl Log {
     }
 
     /// Watches the index after the last entry whose effect the state file holds.
-    // RENAME state_durable -> watch_first_unsaved_index
-    pub fn state_durable(&self) -> watch::Receiver<u64> {
+    pub fn watch_first_unsaved_index(&self) -> watch::Receiver<u64> {
         self.shared.first_unsaved_index.subscribe()
     }
 
@@ -421,8 +419,7 @@ impl Log {
 
     /// The index up to which the log has to be purged so that at most `keep` bytes are left, or `None` if it is small
     /// enough.
-    // RENAME purgeable -> purge_index_to_keep
-    pub fn purgeable(&self, keep: u64) -> Option<u64> {
+    pub fn purge_index_to_keep(&self, keep: u64) -> Option<u64> {
         self.shared.inner().memory.purgeable(keep)
     }
 
@@ -533,7 +530,7 @@ impl Shared {
 
     /// Fails unless the staged file of an entry exists. The writer checks that before the entry counts as flushed.
     fn check_staged(&self, staged: &StagedName) -> io::Result<()> {
-        if self.staged.has(staged.sha256, staged.len) {
+        if self.staged.confirm_and_retain(staged.sha256, staged.len) {
             return Ok(());
         }
         Err(io::Error::new(io::ErrorKind::NotFound, format!("the staged file {staged} is missing")))

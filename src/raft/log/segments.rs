@@ -84,14 +84,13 @@ pub struct Janitor {
 }
 
 /// The writer's handle of the [`Janitor`].
-// RENAME JanitorJobs -> JanitorHandle
-pub struct JanitorJobs {
+pub struct JanitorHandle {
     janitor: Arc<Janitor>,
     /// The queue of the janitor's thread, or `None` if there is no thread and the caller does the jobs itself.
     jobs: Option<Sender<Job>>,
 }
 
-impl JanitorJobs {
+impl JanitorHandle {
     /// Starts a janitor with the spares that were found on disk. It gets a thread only if `background` is set.
     ///
     /// # Errors
@@ -125,8 +124,7 @@ impl JanitorJobs {
 
     /// Returns a file of at least `len` bytes in which to begin a segment. If no spare is ready or large enough, this
     /// makes one.
-    // RENAME take -> take_spare
-    pub fn take(&self, len: u64) -> io::Result<(Spare, Arc<dyn DiskFile>)> {
+    pub fn take_spare(&self, len: u64) -> io::Result<(Spare, Arc<dyn DiskFile>)> {
         if len <= self.janitor.segment_bytes {
             let spare = self.janitor.spares.lock().pop();
             self.submit(Job::MakeSpare)?;

@@ -12,8 +12,7 @@ use super::disk::{Disk, DiskFile};
 
 /// Which of the bytes that were written but not synced survive a crash.
 #[derive(Debug, Clone, Copy)]
-// RENAME Tear -> Survives
-pub enum Tear {
+pub enum Survives {
     /// All are lost.
     Nothing,
     /// All are kept.
@@ -121,10 +120,10 @@ impl SimDisk {
 
     /// Returns the disk as it is after a crash. `directory` is a number below [`Self::directories`], and says how many
     /// of the unsynced changes of the directory survive.
-    pub fn after_crash(&self, tear: Tear, directory: usize) -> SimDisk {
+    pub fn after_crash(&self, tear: Survives, directory: usize) -> SimDisk {
         let world = self.0.lock().unwrap();
         let mut bytes_left_to_keep = match tear {
-            Tear::Bytes(bytes) => bytes,
+            Survives::Bytes(bytes) => bytes,
             _ => usize::MAX,
         };
         let mut files = world.files.clone();
@@ -132,14 +131,14 @@ impl SimDisk {
             for (offset, part) in std::mem::take(&mut file.unsynced) {
                 for (at, byte) in part.iter().enumerate() {
                     let keep = match tear {
-                        Tear::Nothing => false,
-                        Tear::Everything => true,
-                        Tear::Bytes(_) => {
+                        Survives::Nothing => false,
+                        Survives::Everything => true,
+                        Survives::Bytes(_) => {
                             let keep = bytes_left_to_keep > 0;
                             bytes_left_to_keep = bytes_left_to_keep.saturating_sub(1);
                             keep
                         }
-                        Tear::Sectors(seed) => {
+                        Survives::Sectors(seed) => {
                             let sector = ((offset + at) / 64) as u64;
                             // The top bit of a multiplicative hash serves as a repeatable coin toss.
                             (sector ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 63 == 0

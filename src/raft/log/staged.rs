@@ -44,7 +44,7 @@ pub struct StagedName {
 impl StagedName {
     /// The file that a command names, or `None` if the command has its whole payload inline.
     pub fn from_command(command: &Command) -> Option<Self> {
-        match command.commit()?.payload {
+        match command.single_commit()?.payload {
             Payload::Staged { sha256, len } => Some(Self { sha256, len }),
             Payload::Inline(_) => None,
         }
@@ -61,8 +61,7 @@ impl fmt::Display for StagedName {
 pub trait StagedFiles: Send + Sync + 'static {
     /// Whether the file exists with this length, and is durable. The call counts as a use of the file, so that the file
     /// is not removed before the caller has put its entry into the log.
-    // RENAME has -> confirm_and_retain
-    fn has(&self, sha256: [u8; 32], len: u64) -> bool;
+    fn confirm_and_retain(&self, sha256: [u8; 32], len: u64) -> bool;
     /// Opens a file for reading.
     ///
     /// # Errors
@@ -165,8 +164,7 @@ impl StagedDirectory {
 
     /// Sets how long unreferenced files are kept. The default is ten minutes.
     #[must_use]
-    // RENAME keeping -> with_retention
-    pub fn keeping(mut self, retention: Duration) -> Self {
+    pub fn with_retention(mut self, retention: Duration) -> Self {
         self.retention = retention;
         self
     }
@@ -200,7 +198,7 @@ fn log_unsynced(error: &io::Error) {
 }
 
 impl StagedFiles for StagedDirectory {
-    fn has(&self, sha256: [u8; 32], len: u64) -> bool {
+    fn confirm_and_retain(&self, sha256: [u8; 32], len: u64) -> bool {
         // `off_worker` hands this thread's other async tasks to another thread while the disk is accessed.
         off_worker(|| {
             self.note_use(sha256);
@@ -322,7 +320,7 @@ impl StagedWriter for DirectoryWriter {
 pub struct NoStagedFiles;
 
 impl StagedFiles for NoStagedFiles {
-    fn has(&self, _: [u8; 32], _: u64) -> bool {
+    fn confirm_and_retain(&self, _: [u8; 32], _: u64) -> bool {
         false
     }
 
@@ -363,8 +361,8 @@ mod tests {
         let files: Arc<dyn StagedFiles> =
             Arc::new(StagedDirectory::open(directory.path()).unwrap());
         let name = stage(&files, b"pages").unwrap();
-        assert!(files.has(name.sha256, 5));
-        assert!(!files.has(name.sha256, 6));
+        assert!(files.confirm_and_retain(name.sha256, 5));
+        assert!(!files.confirm_and_retain(name.sha256, 6));
         let mut bytes = Vec::new();
         files.open(name.sha256).unwrap().read_to_end(&mut bytes).unwrap();
         assert_eq!(bytes, b"pages");
@@ -386,16 +384,16 @@ mod tests {
     #[test]
     fn a_referenced_or_recent_staged_file_is_kept() {
         let directory = tempfile::tempdir().unwrap();
-        let open = |stays| StagedDirectory::open(directory.path()).unwrap().keeping(stays);
+        let open = |stays| StagedDirectory::open(directory.path()).unwrap().with_retention(stays);
         let files: Arc<dyn StagedFiles> = Arc::new(open(Duration::ZERO));
         let named = stage(&files, b"named").unwrap();
         let new = stage(&files, b"new").unwrap();
         let log = HashSet::from([named.sha256]);
         open(RETENTION).remove_unreferenced(&log).unwrap();
-        assert!(files.has(new.sha256, 3), "asked for lately");
+        assert!(files.confirm_and_retain(new.sha256, 3), "asked for lately");
         files.remove_unreferenced(&log).unwrap();
-        assert!(files.has(named.sha256, 5));
-        assert!(!files.has(new.sha256, 3));
+        assert!(files.confirm_and_retain(named.sha256, 5));
+        assert!(!files.confirm_and_retain(new.sha256, 3));
     }
 
     #[test]
@@ -419,7 +417,7 @@ mod tests {
     #[test]
     fn a_removal_is_due_once_for_the_files_of_an_earlier_process() {
         let directory = tempfile::tempdir().unwrap();
-        let open = |stays| StagedDirectory::open(directory.path()).unwrap().keeping(stays);
+        let open = |stays| StagedDirectory::open(directory.path()).unwrap().with_retention(stays);
         assert!(!open(Duration::ZERO).is_removal_due());
         let name = stage(&(Arc::new(open(RETENTION)) as _), b"pages").unwrap();
         assert!(!open(RETENTION).is_removal_due());

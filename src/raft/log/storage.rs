@@ -65,7 +65,7 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.vote().map(WireVote::vote))
+        Ok(self.vote().map(WireVote::into_openraft))
     }
 }
 
@@ -190,5 +190,5 @@ fn read_entry(file: &dyn DiskFile, nonce: u64, slot: &Slot, offset: u32) -> io::
     if wire.id != slot.id {
         return Err(damaged("another entry is in its place".into()));
     }
-    wire.into_entry().map_err(|error| damaged(error.to_string()))
+    wire.into_openraft().map_err(|error| damaged(error.to_string()))
 }

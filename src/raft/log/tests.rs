@@ -11,8 +11,8 @@ use rand::{RngExt, SeedableRng};
 use super::disk::{Directory, Disk as _};
 use super::memory::Found;
 use super::recover::{Recovered, recover};
-use super::segments::{JanitorJobs, Retired, Segment, file_name, parse_name};
-use super::sim::{SimDisk, Tear};
+use super::segments::{JanitorHandle, Retired, Segment, file_name, parse_name};
+use super::sim::{SimDisk, Survives};
 use super::staged::{NoStagedFiles, StagedDirectory, stage};
 use super::*;
 use crate::types::{Proposal, log_id};
@@ -120,7 +120,7 @@ fn run(disk: &SimDisk, seed: u64, rounds: usize) -> Run {
                 model.entries.drain(..count);
                 model.purged = Some(upto);
                 run.steps.push(model.clone());
-                log.state_is_durable(upto.index);
+                log.note_state_file_reaches(upto.index);
                 let Ok(()) = log.purge(upto) else { break };
                 // It is acknowledged by a vote that follows.
                 term += 1;
@@ -220,9 +220,9 @@ fn nothing_acknowledged_is_lost_at_any_operation_and_any_byte() {
             for directory in 0..disk.directories() {
                 let unsynced = disk.unsynced();
                 let tears = (0..=unsynced)
-                    .map(Tear::Bytes)
-                    .chain((0..4).map(Tear::Sectors))
-                    .chain([Tear::Nothing, Tear::Everything]);
+                    .map(Survives::Bytes)
+                    .chain((0..4).map(Survives::Sectors))
+                    .chain([Survives::Nothing, Survives::Everything]);
                 for tear in tears {
                     let context =
                         format!("seed {seed}, operation {at}, {tear:?}, directory {directory}");
@@ -231,7 +231,7 @@ fn nothing_acknowledged_is_lost_at_any_operation_and_any_byte() {
                     check(&run, &found, &context);
                     recoveries += 1;
                     // The machine crashes again during recovery.
-                    let again = crashed.after_crash(Tear::Nothing, 0);
+                    let again = crashed.after_crash(Survives::Nothing, 0);
                     check(&run, &recover(&again).unwrap(), &context);
                 }
             }
@@ -252,9 +252,9 @@ fn the_log_is_writable_after_every_crash() {
         disk.crash_at(rng.random_range(5..80));
         let first = run(&disk, seed, 30);
         let tear = match rng.random_range(0..3) {
-            0 => Tear::Sectors(rng.random()),
-            1 => Tear::Bytes(rng.random_range(0..=disk.unsynced())),
-            _ => Tear::Everything,
+            0 => Survives::Sectors(rng.random()),
+            1 => Survives::Bytes(rng.random_range(0..=disk.unsynced())),
+            _ => Survives::Everything,
         };
         let crashed = disk.after_crash(tear, rng.random_range(0..disk.directories()));
         let log = open(&crashed).unwrap();
@@ -268,7 +268,7 @@ fn the_log_is_writable_after_every_crash() {
             assert!(wait(|done| log.append(vec![new], done)), "seed {seed}");
         }
         log.close();
-        let log = open(&crashed.after_crash(Tear::Nothing, crashed.directories() - 1)).unwrap();
+        let log = open(&crashed.after_crash(Survives::Nothing, crashed.directories() - 1)).unwrap();
         assert_eq!(log.read(0..u64::MAX, u64::MAX).unwrap(), expected, "seed {seed}");
         drop(first);
     }
@@ -288,7 +288,7 @@ fn records_after_a_torn_record_never_reappear() {
         let both = vec![entry(1, 1, 100), entry(1, 2, 100)];
         assert!(!wait(|done| log.append(both, done)));
         log.close();
-        let crashed = disk.after_crash(Tear::Sectors(seed), disk.directories() - 1);
+        let crashed = disk.after_crash(Survives::Sectors(seed), disk.directories() - 1);
         let log = open(&crashed).unwrap();
         if log.last() == Some(EntryId { term: 1, index: 0 }) {
             torn += 1;
@@ -312,14 +312,14 @@ fn damage_is_distinguished_from_a_torn_tail() {
     // This record is the last one, where damage cannot be distinguished from a torn write.
     assert!(wait(|done| log.save_vote(WireVote { term: 2, node: 1, committed: false }, done)));
     log.close();
-    let whole = disk.after_crash(Tear::Nothing, disk.directories() - 1);
+    let whole = disk.after_crash(Survives::Nothing, disk.directories() - 1);
     let names = whole.list().unwrap();
     assert!(names.len() > 2, "{names:?}");
     let mut damaged = 0;
     let mut harmless = 0;
     for (name, len) in names.into_iter().filter(|(name, _)| parse_name(name).is_some()) {
         for offset in 0..usize::try_from(len).unwrap() {
-            let disk = whole.after_crash(Tear::Nothing, 0);
+            let disk = whole.after_crash(Survives::Nothing, 0);
             disk.flip(&name, offset);
             match recover(&disk) {
                 Err(LogError::Damaged { file, offset: at, .. }) => {
@@ -385,7 +385,7 @@ fn closing_the_log_makes_the_committed_mark_durable() {
     log.close();
     assert!(log.save_committed(mark).is_err(), "it is closed");
     assert!(wait(|done| log.sync_committed(done)));
-    let crashed = disk.after_crash(Tear::Nothing, disk.directories() - 1);
+    let crashed = disk.after_crash(Survives::Nothing, disk.directories() - 1);
     assert_eq!(recover(&crashed).unwrap().memory.committed, mark);
 }
 
@@ -398,7 +398,7 @@ fn purged_segments_are_used_again() {
     for index in 0..400 {
         assert!(wait(|done| log.append(vec![entry(1, index, 100)], done)));
         if index % 10 == 9 {
-            log.state_is_durable(index - 5);
+            log.note_state_file_reaches(index - 5);
             log.purge(EntryId { term: 1, index: index - 5 }).unwrap();
         }
         most = most.max(disk.list().unwrap().len());
@@ -431,9 +431,9 @@ fn a_purge_waits_for_the_state() {
     let flushed =
         runtime.block_on(async { tokio::time::timeout(wait, log.wait_flushed(501)).await });
     assert!(flushed.is_err(), "flushed too early");
-    let crashed = disk.after_crash(Tear::Everything, disk.directories() - 1);
+    let crashed = disk.after_crash(Survives::Everything, disk.directories() - 1);
     assert_eq!(recover(&crashed).unwrap().memory.last(), Some(EntryId { term: 1, index: 2 }));
-    log.state_is_durable(500);
+    log.note_state_file_reaches(500);
     assert!(receiver.recv().unwrap().is_ok());
     runtime.block_on(log.wait_flushed(501)).unwrap();
     log.close();
@@ -505,7 +505,7 @@ fn a_failed_removal_of_a_segment_leaves_no_gap() {
             .collect();
         let background = false;
         let janitor =
-            JanitorJobs::start(Arc::new(disk.clone()), 64, Vec::new(), background).unwrap();
+            JanitorHandle::start(Arc::new(disk.clone()), 64, Vec::new(), background).unwrap();
         let later = retired.split_off(2);
         disk.crash_at(disk.operations() + failing);
         assert!(janitor.retire(retired).is_err());

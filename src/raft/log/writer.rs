@@ -15,7 +15,7 @@ use super::disk::{Disk, DiskFile};
 use super::memory::RecordLocation;
 use super::record::{RecordKind, SEGMENT_HEADER, SegmentHeader, record_len, write_record};
 use super::recover::ActiveSegment;
-use super::segments::{JanitorJobs, Retired, Segment, file_name};
+use super::segments::{JanitorHandle, Retired, Segment, file_name};
 use super::{CommittedMark, QueuedWrite, Shared, WriteBatch};
 use litefs_py_base::EntryId;
 
@@ -27,7 +27,7 @@ pub struct Writer {
     /// The queue of writes and the log's index in memory, which this thread shares with the callers.
     shared: Arc<Shared>,
     disk: Arc<dyn Disk>,
-    janitor: JanitorJobs,
+    janitor: JanitorHandle,
     current: CurrentSegment,
     carried: CarriedState,
 }
@@ -78,7 +78,7 @@ impl Writer {
     pub fn resume(
         shared: Arc<Shared>,
         disk: Arc<dyn Disk>,
-        janitor: JanitorJobs,
+        janitor: JanitorHandle,
         active: Option<ActiveSegment>,
     ) -> io::Result<Writer> {
         let carried = {
@@ -284,12 +284,12 @@ impl Writer {
 fn begin_segment(
     shared: &Shared,
     disk: &dyn Disk,
-    janitor: &JanitorJobs,
+    janitor: &JanitorHandle,
     number: u64,
     previous_end: u64,
     needed: usize,
 ) -> io::Result<CurrentSegment> {
-    let (spare, file) = janitor.take((SEGMENT_HEADER + needed) as u64)?;
+    let (spare, file) = janitor.take_spare((SEGMENT_HEADER + needed) as u64)?;
     let nonce = rand::random();
     file.write_all_at(&SegmentHeader { number, nonce, previous_end }.encode(), 0)?;
     file.sync()?;

@@ -92,7 +92,7 @@ impl AppendReceiver<'_> {
                     self.fetch_staged(from, &append, &mut stream).await?;
 
                     let quiet = append.quiet;
-                    let request = append.request().map_err(|error| link_error(&error))?;
+                    let request = append.into_openraft().map_err(|error| link_error(&error))?;
                     let mut appending: BoxFuture<'_, _> =
                         Box::pin(async move { (quiet, submit(raft, request, conflicts).await) });
                     // The first poll hands the request to openraft. Polling here keeps the requests in order.
@@ -111,7 +111,7 @@ impl AppendReceiver<'_> {
         // before it has compared the two logs.
         let previous = if append.entries.is_empty() { None } else { append.previous };
         let entries = append.entries.iter().map(|entry| entry.id);
-        self.services.check_append(from, append.vote, previous.into_iter().chain(entries))
+        self.services.check_append_or_halt(from, append.vote, previous.into_iter().chain(entries))
     }
 
     /// Whether this node's log contradicts `append.previous`, the entry after which the request continues the log.

@@ -29,7 +29,7 @@ impl Services {
     async fn transfer(&self, from: u64, mut stream: Stream) -> Result<(), LinkError> {
         match receive(&mut *stream.receiver, "a request").await? {
             Request::Snapshot { vote, meta } => {
-                self.check_append(from, vote, meta.applied)?;
+                self.check_append_or_halt(from, vote, meta.applied)?;
                 let install = |data| self.install(vote, meta, data);
                 let received = receive_snapshot(&self.inbox, from, stream, install).await;
                 received.inspect_err(|error| self.health.note_failure(error.to_string()))
@@ -52,11 +52,11 @@ impl Services {
     ) -> Result<Vote, LinkError> {
         let link_error = |error: &dyn std::fmt::Display| LinkError::new(error.to_string());
         // The check is repeated, because the transfer may have taken hours.
-        self.check_append(vote.node, vote, meta.applied)?;
+        self.check_append_or_halt(vote.node, vote, meta.applied)?;
         let last_membership = meta.membership().map_err(|error| link_error(&error))?;
         let meta = SnapshotMeta { last_log_id: meta.applied.map(log_id), last_membership };
         let snapshot = SnapshotOf::<Types, SnapshotData> { meta, snapshot: data };
-        let installed = self.raft()?.install_full_snapshot(vote.vote(), snapshot).await;
+        let installed = self.raft()?.install_full_snapshot(vote.into_openraft(), snapshot).await;
         Ok(installed.map_err(|error| link_error(&error))?.vote)
     }
 }

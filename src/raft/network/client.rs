@@ -44,8 +44,8 @@ use super::shortcut::ProbeShortcut;
 use super::vote_corrector::VoteCorrector;
 use crate::compaction::Pins;
 use crate::endpoints::{HeartbeatCall, LeadershipTransferCall, PreVoteCall, VoteCall};
-use crate::group::joining::Joining;
-use crate::history::History;
+use crate::group::joining::Participation;
+use crate::history::ForkDetector;
 use crate::links::{LinkError, Links, Stream};
 use crate::log::Log;
 use crate::snapshot::{SnapshotData, send_snapshot};
@@ -55,7 +55,7 @@ use crate::types::{Member, Types, Vote, entry_id};
 use crate::wire::{
     WireAppend, WireAppended, WireTransfer, WireTransferred, WireVote, WireVoteRequest, rpc_error,
 };
-use crate::witness::Proxy;
+use crate::witness::WitnessProxy;
 use litefs_py_base::NodeId;
 use litefs_py_mesh::{Call, LogThrottle};
 
@@ -86,10 +86,9 @@ pub struct Network {
     pub spare_streams: Arc<SpareStreams>,
     pub log: Log,
     /// Compares this node's log with a follower's.
-    pub history: Arc<History>,
+    pub history: Arc<ForkDetector>,
     /// Says whether this node may stand for election.
-    // RENAME joining -> participation
-    pub joining: Arc<Joining>,
+    pub participation: Arc<Participation>,
     /// Batches the entries for a follower, as long as no program waits for that follower.
     pub pacer: Arc<Pacer>,
     /// Keeps the entries after a snapshot in the log while that snapshot is being sent.
@@ -97,7 +96,7 @@ pub struct Network {
     /// Tracks the progress and the failures of snapshots.
     pub transfers: Arc<DatabaseTransfers>,
     /// Answers in place of the witness.
-    pub proxy: Arc<Proxy>,
+    pub proxy: Arc<WitnessProxy>,
 }
 
 /// What openraft uses a client for.
@@ -121,7 +120,7 @@ pub struct Client {
     /// A new leader searches for the end of the follower's log by bisection. This saves most of those round trips.
     shortcut: ProbeShortcut,
     /// The proxy that answers in place of the network, if `to` is the witness.
-    proxy: Option<Arc<Proxy>>,
+    proxy: Option<Arc<WitnessProxy>>,
 }
 
 impl Network {
@@ -159,7 +158,7 @@ impl Client {
     /// heard of.
     fn check_candidacy(&self, request: &VoteRequest<Types>) -> Result<(), RPCError<Types>> {
         let last = request.last_log_id.as_ref().map(entry_id);
-        self.network.joining.may_elect(last).map_err(|error| rpc_error(&error))
+        self.network.participation.may_elect(last).map_err(|error| rpc_error(&error))
     }
 }
 
@@ -191,7 +190,7 @@ impl RaftNetworkV2<Types> for Client {
         let last = request.last_log_id();
         if let Some(proxy) = &self.proxy {
             // The proxy acknowledges the heartbeat if this node has borrowed the witness's vote, and fails otherwise.
-            return proxy.check(self.to).map(|()| Ok(last));
+            return proxy.check_running(self.to).map(|()| Ok(last));
         }
         let heartbeat = WireAppend::from_openraft(&request);
         let timeout = option.hard_ttl() + HEARTBEAT_PATIENCE;
@@ -247,7 +246,7 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         self.check_candidacy(&request)?;
         if let Some(proxy) = &self.proxy {
-            return proxy.grant(self.to, &request);
+            return proxy.grant_vote(self.to, &request);
         }
         let request = WireVoteRequest::from_openraft(&request);
         let answer =
@@ -265,7 +264,7 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         self.check_candidacy(&request)?;
         if let Some(proxy) = &self.proxy {
-            return proxy.grant(self.to, &request);
+            return proxy.grant_vote(self.to, &request);
         }
         let request = WireVoteRequest::from_openraft(&request);
         let answer =
@@ -315,7 +314,7 @@ impl RaftNetworkV2<Types> for Client {
             Ok(peer_vote) => {
                 transfers.note_success(Some(self.to));
                 let peer_vote = self.vote_corrector.correct(WireVote::from_openraft(&peer_vote));
-                Ok(SnapshotResponse::new(peer_vote.vote()))
+                Ok(SnapshotResponse::new(peer_vote.into_openraft()))
             }
             Err(error) => {
                 if error.unreachable {
@@ -343,7 +342,7 @@ impl RaftNetworkV2<Types> for Client {
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
         if self.proxy.is_some() {
             // The witness keeps no Raft state, so it need not hear of the transfer.
-            return Ok(WireTransferred::Ok.response());
+            return Ok(WireTransferred::Ok.into_openraft());
         }
         let request = WireTransfer {
             from: WireVote::from_openraft(request.from_leader()),
@@ -356,7 +355,7 @@ impl RaftNetworkV2<Types> for Client {
             &request,
             option.hard_ttl(),
         );
-        answer.await.map(WireTransferred::response).map_err(|error| rpc_error(&error))
+        answer.await.map(WireTransferred::into_openraft).map_err(|error| rpc_error(&error))
     }
 
     fn backoff(&self) -> Option<Backoff> {

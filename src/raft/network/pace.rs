@@ -82,8 +82,7 @@ struct Follower {
 
 impl Pacer {
     /// Gives the pacer the voters, from which it computes the quorum. No follower becomes a spare before this is called.
-    // RENAME follow -> set_membership
-    pub fn follow(&self, membership: watch::Receiver<Membership>) {
+    pub fn set_membership(&self, membership: watch::Receiver<Membership>) {
         let _already_set = self.membership.set(membership);
     }
 

@@ -27,11 +27,11 @@ use crate::endpoints::{
     SampleCall, VoteCall,
 };
 use crate::group::elections::Elections;
-use crate::group::joining::{Joining, halted};
+use crate::group::joining::{Participation, halted};
 use crate::group::read_index::ReadIndex;
 use crate::group::view::CoreState;
 use crate::history::halt::Halt;
-use crate::history::{Finding, History};
+use crate::history::{Finding, ForkDetector};
 use crate::links::{LinkError, Stream};
 use crate::log::Log;
 use crate::snapshot::pages::Inbox;
@@ -41,7 +41,7 @@ use crate::types::log_id;
 use crate::wire::{
     WireAppend, WireAppended, WireTransferred, WireVote, WireVoteRequest, WireVoteResponse,
 };
-use crate::witness::{Proxy, WitnessLink};
+use crate::witness::{WitnessLink, WitnessProxy};
 use litefs_py_base::{EntryId, NodeId};
 use litefs_py_mesh::{Call, Connection, HandlerError, Purpose, RpcHandler, StreamHandler};
 
@@ -111,16 +111,14 @@ pub struct Services {
     /// Set once openraft runs. Until then callers get an error and try again.
     pub raft: OnceLock<Raft>,
     /// Says whether this node may vote and accept entries. It may not while it is joining, or after a halt.
-    // RENAME joining -> participation
-    pub joining: Arc<Joining>,
+    pub participation: Arc<Participation>,
     /// This node's election timer, and its lease: the time after a heartbeat in which it votes for no other leader.
     pub elections: Arc<Elections>,
     pub log: Log,
     /// Describes this node's log to a leader that checks it for a fork.
-    pub history: Arc<History>,
+    pub history: Arc<ForkDetector>,
     /// Stores the reason for a halt, so that the node does not start again.
-    // RENAME halt -> halt_file
-    pub halt: Halt,
+    pub halt_file: Halt,
     /// Serves and fetches the files of transactions that are too large for a log entry.
     pub staged: StagedTransfer,
     /// Receives the databases of a snapshot.
@@ -132,8 +130,7 @@ pub struct Services {
     /// On the leader: confirms with a quorum that it still leads, for linearizable reads.
     pub read_index: ReadIndex,
     /// Casts the witness's vote while this node has borrowed it.
-    // RENAME proxy -> witness_proxy
-    pub proxy: Arc<Proxy>,
+    pub witness_proxy: Arc<WitnessProxy>,
     /// The connection to the witness.
     pub witness: WitnessLink,
 }
@@ -147,15 +144,14 @@ impl Services {
     ///
     /// `entries` are the ids of entries in that leader's log. If one of them contradicts a committed entry of this node,
     /// this also halts the node, so that it never serves a mixture of two histories.
-    // RENAME check_append -> check_append_or_halt
-    pub(super) fn check_append(
+    pub(super) fn check_append_or_halt(
         &self,
         from: u64,
         vote: WireVote,
         entries: impl IntoIterator<Item = EntryId>,
     ) -> Result<(), LinkError> {
         check_sender(from, vote)?;
-        self.joining.may_append(vote.term)?;
+        self.participation.may_append(vote.term)?;
         if self.rival_of(vote).is_some() {
             return Err(LinkError::new("this node knows another leader of that term"));
         }
@@ -175,13 +171,13 @@ impl Services {
 
     /// Notes the commit index that a leader has reported, which may be beyond this node's log.
     pub(super) fn note_committed(&self, committed: Option<EntryId>) {
-        self.joining.note_committed(committed);
+        self.participation.note_committed(committed);
         self.health.note_committed(committed);
     }
 
     /// Stops taking part in the group because of a fork at `index`, and writes the reason down for the operator.
     fn halt_at_fork(&self, raft: &Raft, leader: u64, index: u64) {
-        let is_first_halt = self.joining.halt();
+        let is_first_halt = self.participation.halt();
         if !is_first_halt {
             return;
         }
@@ -192,7 +188,7 @@ impl Services {
             Some(member) => member.name.clone(),
             None => format!("node {id}"),
         };
-        self.halt.record(&name_of(*raft.node_id()), &name_of(leader), index);
+        self.halt_file.record(&name_of(*raft.node_id()), &name_of(leader), index);
     }
 
     /// Acts on what the leader reports about the two logs. Either it has found a fork, and this node halts. Or it sends
@@ -223,7 +219,7 @@ impl Services {
     /// applications could not write if it could not reach the leader.
     fn check_candidate(&self, from: u64, request: &WireVoteRequest) -> Result<(), LinkError> {
         check_sender(from, request.vote)?;
-        self.joining.may_elect(request.last)?;
+        self.participation.may_elect(request.last)?;
         let links = &self.staged.links;
         if links.reaches(from) {
             return Ok(());
@@ -237,7 +233,7 @@ impl Services {
     async fn check_joiner(&self, raft: &Raft, joiner: u64) -> Result<(), HandlerError> {
         let witness_id = CoreState::read(raft).await.map_err(HandlerError::failed)?.witness;
         // The joiner cannot hold the vote if the cluster has no witness, or if this node holds it.
-        if witness_id.is_none() || witness_id == self.proxy.voter() {
+        if witness_id.is_none() || witness_id == self.witness_proxy.borrowed_voter_id() {
             return Ok(());
         }
         // The witness's record names the holder. One for another voter id proves nothing, and also refuses.
@@ -269,8 +265,10 @@ impl Services {
                 // transfer of leadership, for which openraft ignores its lease.
                 let core = CoreState::read(raft).await.map_err(HandlerError::failed)?;
                 request.transfer |= self.elections.has_no_leader(raft, &core);
-                let response =
-                    raft.vote(request.request(core.vote)).await.map_err(HandlerError::failed)?;
+                let response = raft
+                    .vote(request.into_openraft(core.vote))
+                    .await
+                    .map_err(HandlerError::failed)?;
                 VoteCall::write_answer(&WireVoteResponse::from_openraft(&response))
             }
             PreVoteCall::NUMBER => {
@@ -283,9 +281,9 @@ impl Services {
             LeadershipTransferCall::NUMBER => {
                 let request = LeadershipTransferCall::read_request(request)?;
                 check_sender(from, request.from).map_err(HandlerError::failed)?;
-                self.joining.may_vote().map_err(HandlerError::failed)?;
+                self.participation.may_vote().map_err(HandlerError::failed)?;
                 let request = TransferLeaderRequest::new(
-                    request.from.vote(),
+                    request.from.into_openraft(),
                     request.to,
                     request.last.map(log_id),
                 );
@@ -297,7 +295,7 @@ impl Services {
             ReadIndexCall::NUMBER => {
                 // The follower will wait for that entry next, so nothing is held back from it for a batch.
                 self.pacer.expedite(from, tokio::time::Instant::now());
-                let read = self.read_index.read(raft, &self.proxy);
+                let read = self.read_index.read(raft, &self.witness_proxy);
                 let in_time = tokio::time::timeout(READ_INDEX_TIMEOUT, read).await;
                 let index = in_time.map_err(|_| HandlerError::failed("no quorum answered"))?;
                 ReadIndexCall::write_answer(&index.map_err(HandlerError::failed)?)
@@ -305,7 +303,7 @@ impl Services {
             // A joining node asks for this node's term and last entry.
             JoiningCall::NUMBER => {
                 self.check_joiner(raft, from).await?;
-                JoiningCall::write_answer(&self.joining.join_status(&self.log))
+                JoiningCall::write_answer(&self.participation.join_status(&self.log))
             }
             // The leader asks for the checksums of some entries, to look for a fork.
             SampleCall::NUMBER => SampleCall::write_answer(&self.history.sample()),
@@ -329,7 +327,8 @@ impl Services {
             return Ok(WireAppended::HigherVote(rival));
         }
         let no_entries = std::iter::empty();
-        self.check_append(from, heartbeat.vote, no_entries).map_err(HandlerError::failed)?;
+        self.check_append_or_halt(from, heartbeat.vote, no_entries)
+            .map_err(HandlerError::failed)?;
         self.note_committed(heartbeat.commit);
         if !heartbeat.entries.is_empty() {
             return Err(HandlerError::failed(
@@ -338,7 +337,7 @@ impl Services {
         }
         let vote = heartbeat.vote;
         let arrived = tokio::time::Instant::now();
-        let request = heartbeat.request().map_err(HandlerError::failed)?;
+        let request = heartbeat.into_openraft().map_err(HandlerError::failed)?;
         let result = raft.append_entries(request).await.map_err(HandlerError::failed)?;
         let answer = WireAppended::from_openraft(&result);
         // The election timer adapts to the gaps between the heartbeats of the present leader. Those of a leader that has

@@ -38,15 +38,15 @@ impl VoteCorrector {
         if !response.granted {
             response.vote = self.correct(response.vote);
         }
-        response.response()
+        response.into_openraft()
     }
 
     /// Applies [`Self::correct`] to the answer to an append request, if that was refused because of a higher vote.
     pub fn correct_append(&self, result: AppendResult<Types>) -> AppendResult<Types> {
         match result {
-            Err(AppendError::HigherVote(vote)) => {
-                Err(AppendError::HigherVote(self.correct(WireVote::from_openraft(&vote)).vote()))
-            }
+            Err(AppendError::HigherVote(vote)) => Err(AppendError::HigherVote(
+                self.correct(WireVote::from_openraft(&vote)).into_openraft(),
+            )),
             result => result,
         }
     }

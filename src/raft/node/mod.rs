@@ -49,7 +49,7 @@ use crate::types::{CommittedLeaderId, Member, Members, Proposal};
 use crate::wire::{WireEntry, WirePayload, encoded_body_len};
 use crate::{ProposeError, RaftError};
 use litefs_py_base::{ClusterVersion, DatabaseName, EntryId, Incarnation, NodeId};
-use litefs_py_logic::cluster::{Change, Command, Fingerprint, Refused, State};
+use litefs_py_logic::cluster::{Change, ChangeRefusal, Command, Fingerprint, State};
 use litefs_py_mesh::{Call, Mesh};
 use litefs_py_store::SyncTimer;
 
@@ -174,11 +174,10 @@ impl RaftNode {
     ///
     /// # Errors
     /// Raft has stopped.
-    // RENAME begin -> allow_campaigning
-    pub fn begin(&self) -> BoxFuture<'_, Result<(), RaftError>> {
+    pub fn allow_campaigning(&self) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
             // A joining node enables its elections by itself, once it has caught up.
-            if !self.inner.services.joining.is_member() {
+            if !self.inner.services.participation.is_full_member() {
                 return Ok(());
             }
             let raft = &self.inner.raft;
@@ -203,19 +202,19 @@ impl RaftNode {
     /// Whether this node takes part in elections. It does not while it recovers from the loss of its log, or after a
     /// halt.
     pub fn may_vote(&self) -> bool {
-        self.inner.services.joining.is_member()
+        self.inner.services.participation.is_full_member()
     }
 
     /// Whether a leader has reported a committed entry to this process that the log here lacks. This node then votes
     /// only for candidates that have that entry.
     pub fn lacks_committed(&self) -> bool {
-        self.inner.services.joining.lacks_committed(self.inner.log.last())
+        self.inner.services.participation.lacks_committed(self.inner.log.last())
     }
 
     /// Watches for a halt at a fork. The value is `None` until this node halts, and then the message for the operator. A
     /// halted node takes no part in the group, and the caller has to stop serving.
     pub fn halted(&self) -> Receiver<Option<String>> {
-        self.inner.services.halt.message()
+        self.inner.services.halt_file.message()
     }
 
     /// On the leader: the members that it has told to halt, because they have committed entries that the leader lacks.
@@ -236,8 +235,7 @@ impl RaftNode {
 
     /// How long ago this leader sent the latest heartbeat that a quorum has answered, or `None` if it does not lead or
     /// no quorum has answered yet. A leader that lost its quorum still calls itself leader, so health checks need this.
-    // RENAME quorum_age -> acknowledged_heartbeat_age
-    pub fn quorum_age(&self) -> Option<Duration> {
+    pub fn acknowledged_heartbeat_age(&self) -> Option<Duration> {
         status::quorum_age(&self.inner.raft)
     }
 
@@ -253,8 +251,7 @@ impl RaftNode {
     }
 
     /// Notifies when a [`Change`] or a snapshot may have changed [`Self::state`]. Transactions cause no notification.
-    // RENAME changes -> metadata_changes
-    pub fn changes(&self) -> Receiver<()> {
+    pub fn metadata_changes(&self) -> Receiver<()> {
         self.inner.machine.changes.subscribe()
     }
 
@@ -342,7 +339,7 @@ impl RaftNode {
         }
         // The log refuses to write an entry whose staged file is missing, and that would stop the node.
         if let Some(name) = StagedName::from_command(command)
-            && !self.inner.staged.has(name.sha256, name.len)
+            && !self.inner.staged.confirm_and_retain(name.sha256, name.len)
         {
             return Err(ProposeError::NotStaged);
         }
@@ -363,7 +360,7 @@ impl RaftNode {
             let deadline = Instant::now() + within;
             let request = async {
                 if self.inner.leadership.borrow().is_leader {
-                    let Services { read_index, proxy, .. } = &*self.inner.services;
+                    let Services { read_index, witness_proxy: proxy, .. } = &*self.inner.services;
                     return read_index.read(&self.inner.raft, proxy).await;
                 }
                 let leader = self.leader().ok_or(RaftError::NoLeader)?;
@@ -447,7 +444,7 @@ impl RaftNode {
     pub fn change_registry(
         &self,
         change: Change,
-    ) -> BoxFuture<'_, Result<Result<(), Refused>, ProposeError>> {
+    ) -> BoxFuture<'_, Result<Result<(), ChangeRefusal>, ProposeError>> {
         Box::pin(async move {
             self.check_version(&change)?;
             members::change_registry(&self.inner.raft, change).await
@@ -538,7 +535,7 @@ impl RaftNode {
         name: StagedName,
     ) -> BoxFuture<'_, Result<(), RaftError>> {
         Box::pin(async move {
-            if self.inner.staged.has(name.sha256, name.len) {
+            if self.inner.staged.confirm_and_retain(name.sha256, name.len) {
                 return Ok(());
             }
             let fetched = self.inner.services.staged.fetch(from.0, vec![name]).await;
@@ -568,7 +565,7 @@ impl RaftNode {
 
     /// The databases that are being sent to this node, or by it.
     pub fn transfers(&self) -> Vec<DatabaseTransfer> {
-        self.inner.services.inbox.transfers.now()
+        self.inner.services.inbox.transfers.report()
     }
 
     /// The nodes whose snapshots keep failing, and why. A follower knows only of itself.
@@ -585,8 +582,7 @@ impl RaftNode {
     }
 
     /// Why this node could not accept entries or a snapshot, if that has happened lately.
-    // RENAME failure -> replication_failure
-    pub fn failure(&self) -> Option<String> {
+    pub fn replication_failure(&self) -> Option<String> {
         self.inner.services.health.failure()
     }
 

@@ -16,11 +16,11 @@ use crate::compaction::{Compactor, Pins, compact_by_size};
 use crate::config::{Compaction, RaftConfig};
 use crate::group::elections::Elections;
 use crate::group::joiner::Joiner;
-use crate::group::joining::Joining;
+use crate::group::joining::Participation;
 use crate::group::members::bootstrap;
 use crate::group::read_index::ReadIndex;
 use crate::group::status;
-use crate::history::History;
+use crate::history::ForkDetector;
 use crate::history::halt::Halt;
 use crate::links::Links;
 use crate::log::Log;
@@ -35,7 +35,7 @@ use crate::snapshot::staged::StagedTransfer;
 use crate::state_file::StateFile;
 use crate::state_machine::{AppliedState, Machine, Raft, SharedMachine};
 use crate::types::entry_id;
-use crate::witness::{Proxy, WitnessLink};
+use crate::witness::{WitnessLink, WitnessProxy};
 use litefs_py_base::{NodeId, panics};
 
 /// How a starting node enters the group.
@@ -50,10 +50,10 @@ enum StartMode {
 }
 
 impl StartMode {
-    fn new(joining: &Joining, config: &RaftConfig) -> Self {
-        if !joining.is_member() {
+    fn new(joining: &Participation, config: &RaftConfig) -> Self {
+        if !joining.is_full_member() {
             Self::Join
-        } else if config.waits {
+        } else if config.defers_campaigning {
             Self::Deferred
         } else {
             Self::Active
@@ -78,8 +78,8 @@ impl RaftNode {
         // Decide how far this node may take part. With an empty directory it has to join first, unless it cannot have
         // lost a log: it has no peers, or its id was never used before.
         let began_empty = content.is_none() && disk.list().map_err(io_error)?.is_empty();
-        let nothing_to_forget = config.peers.is_empty() || config.newcomer;
-        let joining = Joining::open(&config.directory, began_empty, nothing_to_forget);
+        let nothing_to_forget = config.peers.is_empty() || config.has_new_id;
+        let joining = Participation::open(&config.directory, began_empty, nothing_to_forget);
         let joining = Arc::new(joining.map_err(io_error)?);
         let mode = StartMode::new(&joining, &config);
         let settings = Arc::new(config.openraft(mode == StartMode::Active)?);
@@ -99,20 +99,20 @@ impl RaftNode {
 
         // Build both sides of the network, and start openraft, which replays the committed entries.
         let is_deferred = mode == StartMode::Deferred;
-        let proxy = Proxy::new(log.clone());
+        let proxy = WitnessProxy::new(log.clone());
         let services = Arc::new(Services {
             elections: Elections::new(&config, &links, &log, &joining, &proxy, is_deferred),
             raft: OnceLock::new(),
-            joining: Arc::clone(&joining),
+            participation: Arc::clone(&joining),
             log: log.clone(),
-            history: History::open(&config.directory, &log, &links),
-            halt,
+            history: ForkDetector::open(&config.directory, &log, &links),
+            halt_file: halt,
             staged: StagedTransfer { links: Arc::clone(&links), files: Arc::clone(&staged) },
             inbox: Inbox::new(&config.directory, replica, Arc::default()),
             health: ReplicationHealth::default(),
             pacer: Arc::default(),
             read_index: ReadIndex::new(config.id, Arc::clone(&links)),
-            proxy,
+            witness_proxy: proxy,
             witness: WitnessLink::new(&config, &machine),
         });
         let network = build_network(config.id, &services, &pins);
@@ -129,13 +129,13 @@ impl RaftNode {
         match mode {
             StartMode::Join => {
                 let joiner = Joiner {
-                    joining,
+                    participation: joining,
                     raft: raft.clone(),
                     log: log.clone(),
                     links: Arc::clone(&links),
                     id: config.id,
                     peers: config.peers,
-                    founded: config.founded,
+                    founded: config.was_founded,
                     bootstrap: config.bootstrap,
                     applied: machine.applied(),
                 };
@@ -155,9 +155,9 @@ impl RaftNode {
         tasks.push(tokio::spawn(status::watch_end(raft.clone(), stopping.clone(), on_fatal())));
         let compact = compact_by_size(Arc::clone(&compactor), Arc::clone(&stopping), on_fatal());
         tasks.push(tokio::spawn(panics::watch_task(compact)));
-        let (leadership, membership, watchers) = status::start(&raft, machine.applied());
+        let (leadership, membership, watchers) = status::spawn_publishers(&raft, machine.applied());
         tasks.extend(watchers);
-        services.pacer.follow(membership.clone());
+        services.pacer.set_membership(membership.clone());
         let inner = Inner {
             id: config.id,
             raft,
@@ -186,11 +186,11 @@ fn build_network(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
         spare_streams: Arc::clone(&services.elections.spare_streams),
         log: services.log.clone(),
         history: Arc::clone(&services.history),
-        joining: Arc::clone(&services.joining),
+        participation: Arc::clone(&services.participation),
         pacer: Arc::clone(&services.pacer),
         pins: Arc::clone(pins),
         transfers: Arc::clone(&services.inbox.transfers),
-        proxy: Arc::clone(&services.proxy),
+        proxy: Arc::clone(&services.witness_proxy),
     }
 }
 
@@ -232,7 +232,7 @@ fn align_log(log: &Log, stored: &AppliedState) -> Result<(), RaftError> {
         return Err(RaftError::Gap { purged: purged.index, state });
     }
     let Some(last_applied) = last_applied else { return Ok(()) };
-    log.state_is_durable(last_applied.index);
+    log.note_state_file_reaches(last_applied.index);
 
     // The two agree if the state file's last entry is in the log, or is the last one that was purged from it.
     let agrees =

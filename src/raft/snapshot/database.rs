@@ -33,7 +33,7 @@ pub async fn fetch(
     let Stream { mut sender, mut receiver } = links.stream(from, Purpose::Bulk).await?;
     sender.send(encode(&Request::Database(wanted.clone()))).await?;
     match receive(&mut *receiver, "a database").await? {
-        Part::Offer(offer) if offer.header.satisfies(&wanted) => {
+        Part::Offer(offer) if offer.header.is_same_or_later_than(&wanted) => {
             let permit = inbox.permits.wait().await;
             receive_pages(inbox, from, &permit, &mut *sender, &mut *receiver, offer).await
         }

@@ -106,15 +106,13 @@ pub struct DatabaseHeader {
 
 impl DatabaseHeader {
     /// Combines the header with the content that has arrived for it.
-    // RENAME with -> into_incoming
-    pub fn with(self, content: Content) -> IncomingDatabase {
+    pub fn into_incoming(self, content: Content) -> IncomingDatabase {
         let Self { name, incarnation, index } = self;
         IncomingDatabase { name, incarnation, index, content }
     }
 
     /// Whether this is the wanted database, at least as current as asked for.
-    // RENAME satisfies -> is_same_or_later_than
-    pub fn satisfies(&self, wanted: &Self) -> bool {
+    pub fn is_same_or_later_than(&self, wanted: &Self) -> bool {
         self.name == wanted.name
             && self.incarnation == wanted.incarnation
             && self.index >= wanted.index

@@ -30,8 +30,8 @@ use tokio::sync::mpsc;
 use self::messages::{DatabaseHeader, Part, Reply, Request};
 use self::pages::{Inbox, ReceivePermit, receive_pages, send_pages};
 use self::transfer::{
-    DATABASES_MAX, PARTS_AHEAD, keep_alive, read_chunks, read_parts, receive, receive_state,
-    send_parts, wait_installed,
+    DATABASES_MAX, PARTS_AHEAD, read_chunks, receive, receive_state, send_parts,
+    spawn_part_producer, wait_installed, with_keep_alives,
 };
 use crate::links::{LinkError, Links, Receiver, Sender, Stream};
 use crate::replica::{IncomingDatabase, Replica};
@@ -113,7 +113,7 @@ pub async fn send_snapshot(
         _ => return Err(LinkError::new("the other node sent an unexpected answer")),
     }
     tracing::info!(to, applied = ?data.state.applied(), "sending a snapshot");
-    replica.note_snapshot_sent();
+    replica.note_snapshot_begun();
 
     send_state(&mut *stream.sender, data.state.encode()).await?;
 
@@ -137,7 +137,7 @@ async fn send_state(sender: &mut dyn Sender, state: Vec<u8>) -> Result<(), LinkE
     // Another thread cuts the state into chunks, while this task sends them.
     let (queue, mut parts) = mpsc::channel(PARTS_AHEAD);
     let final_part = None;
-    read_parts(queue, final_part, move |emit| {
+    spawn_part_producer(queue, final_part, move |emit| {
         emit(Part::State)?;
         read_chunks(&mut state.as_slice(), emit)
     });
@@ -163,7 +163,7 @@ where
         let Stream { sender, receiver } = &mut stream;
         sender.send(encode(&Reply::Ready)).await?;
         let data = receive_contents(inbox, from, permit, &mut **sender, &mut **receiver).await?;
-        keep_alive(&mut **sender, install(data)).await?
+        with_keep_alives(&mut **sender, install(data)).await?
     });
     let installed = installed.await;
 

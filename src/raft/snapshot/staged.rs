@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use super::messages::{Part, Request};
-use super::transfer::{PARTS_AHEAD, read_chunks, read_parts, receive_chunk, send_parts};
+use super::transfer::{PARTS_AHEAD, read_chunks, receive_chunk, send_parts, spawn_part_producer};
 use crate::blocking::blocking;
 use crate::links::{LinkError, Links, Stream};
 use crate::log::staged::{StagedFiles, StagedName};
@@ -41,7 +41,7 @@ impl StagedTransfer {
     /// The staged files that these entries name and this node does not have.
     pub fn missing(&self, entries: &[WireEntry]) -> Vec<StagedName> {
         let named = entries.iter().filter_map(WireEntry::staged);
-        named.filter(|name| !self.files.has(name.sha256, name.len)).collect()
+        named.filter(|name| !self.files.confirm_and_retain(name.sha256, name.len)).collect()
     }
 
     /// Fetches these files from node `from`, and stores them durably.
@@ -71,7 +71,7 @@ impl StagedTransfer {
     pub async fn send(&self, name: StagedName, stream: Stream) -> Result<(), LinkError> {
         let (sender, mut parts) = mpsc::channel(PARTS_AHEAD);
         let files = Arc::clone(&self.files);
-        read_parts(sender, Some(Part::Done), move |emit| {
+        spawn_part_producer(sender, Some(Part::Done), move |emit| {
             read_chunks(&mut files.open(name.sha256)?, emit)
         });
         let Stream { mut sender, .. } = stream;

@@ -40,8 +40,7 @@ pub type PartSink<'a> = &'a mut dyn FnMut(Part) -> io::Result<()>;
 
 /// Runs `read` on a blocking thread, and puts the parts that it produces into `queue`. If `read` succeeds, they are
 /// followed by `final_part`, if there is one. If it fails, they are followed by `Part::Failed`.
-// RENAME read_parts -> spawn_part_producer
-pub fn read_parts(
+pub fn spawn_part_producer(
     queue: mpsc::Sender<Part>,
     final_part: Option<Part>,
     read: impl FnOnce(PartSink<'_>) -> io::Result<()> + Send + 'static,
@@ -124,8 +123,7 @@ pub async fn receive_state(receiver: &mut dyn Receiver) -> Result<State, LinkErr
 }
 
 /// Tells the other side, while `work` runs, that this node is still working.
-// RENAME keep_alive -> with_keep_alives
-pub async fn keep_alive<T>(
+pub async fn with_keep_alives<T>(
     sender: &mut dyn Sender,
     work: impl Future<Output = T>,
 ) -> Result<T, LinkError> {
@@ -144,7 +142,7 @@ pub async fn wait_installed(receiver: &mut dyn Receiver) -> Result<Vote, LinkErr
     loop {
         match receive(receiver, "an answer to a snapshot").await? {
             Reply::KeepAlive => {}
-            Reply::Installed(vote) => return Ok(vote.vote()),
+            Reply::Installed(vote) => return Ok(vote.into_openraft()),
             Reply::Failed(why) => return Err(LinkError::new(why)),
             _ => return Err(LinkError::new("the other node sent an unexpected answer")),
         }

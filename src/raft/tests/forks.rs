@@ -62,7 +62,7 @@ impl Group {
             heartbeat: Duration::from_millis(20),
             election: (Duration::from_mins(30), Duration::from_hours(1)),
             log: SMALL_LOG,
-            compaction: Compaction { after: 1 << 30, keep: 1, most: 1 },
+            compaction: Compaction { trigger_bytes: 1 << 30, keep_bytes: 1, keep_bytes_max: 1 },
             ..RaftConfig::new(NodeId(id), self.directories[&id].path())
         }
     }
@@ -103,7 +103,7 @@ impl Group {
         let raft = &self.node(id).inner.raft;
         let vote = CoreState::read(raft).await.unwrap().vote;
         if vote.committed {
-            let request = TransferLeaderRequest::new(vote.vote(), id, None);
+            let request = TransferLeaderRequest::new(vote.into_openraft(), id, None);
             raft.handle_transfer_leader(request).await.unwrap().unwrap();
         } else {
             raft.trigger().elect(false).await.unwrap();

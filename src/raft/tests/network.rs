@@ -96,7 +96,7 @@ impl Net {
             return Some(encode(&WireAppended::Conflict));
         }
         if method == SampleCall::NUMBER && *self.has_empty_samples.lock().unwrap() {
-            return Some(encode(&Sample { term: 0, committed: None, marks: Vec::new() }));
+            return Some(encode(&Sample { term: 0, committed: None, digests: Vec::new() }));
         }
         None
     }

@@ -74,7 +74,11 @@ impl Simulation {
             heartbeat: Duration::from_millis(15),
             election: (Duration::from_millis(60), Duration::from_millis(120)),
             log: super::SMALL_LOG,
-            compaction: Compaction { after: 1 << 30, keep: 200, most: 2_000 },
+            compaction: Compaction {
+                trigger_bytes: 1 << 30,
+                keep_bytes: 200,
+                keep_bytes_max: 2_000,
+            },
             on_fatal: Arc::new(move |why| println!("seed {seed}: node {id} failed: {why}")),
             ..RaftConfig::new(NodeId(id), self.directories[&id].path())
         };
@@ -303,7 +307,10 @@ async fn the_silence_of_a_replaced_leader_does_not_slow_the_next_failover() {
     }
     let deadline = Instant::now() + TIMEOUT;
     let (id, services) = loop {
-        let leads = simulation.running.iter().find(|(_, (node, _))| node.quorum_age().is_some());
+        let leads = simulation
+            .running
+            .iter()
+            .find(|(_, (node, _))| node.acknowledged_heartbeat_age().is_some());
         if let Some((id, (node, _))) = leads {
             break (*id, node.handlers().services);
         }

@@ -84,7 +84,7 @@ async fn a_log_that_is_purged_beyond_the_state_is_refused() {
     old_log(&directory);
     state(&directory, EntryId { term: 1, index: 3 });
     let log = log(&directory);
-    log.state_is_durable(100);
+    log.note_state_file_reaches(100);
     log.purge(EntryId { term: 1, index: 7 }).unwrap();
     log.close();
     let started = start(&directory).await;

@@ -26,7 +26,7 @@ impl StoreBuilder<Types, Log, Machine, TempDir> for Builder {
         let log =
             Log::open(Arc::new(disk), config, Arc::new(NoStagedFiles), Arc::new(|_| {})).unwrap();
         // The suite purges what no state holds, and applies what no log has flushed.
-        log.state_is_durable(u64::MAX);
+        log.note_state_file_reaches(u64::MAX);
         let shared =
             SharedMachine::new(TestReplica::empty(), file, log.clone(), AppliedState::default())
                 .without_waiting_for_log();

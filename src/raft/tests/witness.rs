@@ -13,7 +13,7 @@ use crate::group::members::FormerVoters;
 use crate::log::disk::Directory;
 use crate::log::{Log, wait_durable};
 use crate::types::{Entry, Vote, log_id};
-use crate::witness::Proxy;
+use crate::witness::WitnessProxy;
 use crate::{LogConfig, NoStagedFiles};
 use litefs_py_base::{DatabaseName, EntryId, NodeId, Position};
 use litefs_py_logic::cluster::{Change, Command, Commit, Payload};
@@ -33,7 +33,7 @@ async fn a_follower_works_alone_and_the_stale_node_waits_for_it() {
     cluster.start(stale).await;
     cluster.let_it_try(stale).await;
     assert!(!cluster.raft(stale).leadership().borrow().is_leader);
-    assert_eq!(cluster.raft(stale).witness().unwrap().holder, Some(NodeId(holder)));
+    assert_eq!(cluster.raft(stale).witness_report().unwrap().holder, Some(NodeId(holder)));
 
     cluster.start(holder).await;
     cluster.converge(alone).await;
@@ -61,7 +61,7 @@ async fn the_proxy_acknowledges_only_what_is_synced() {
     let disk = Arc::new(Directory::new(directory.path()).unwrap());
     let config = LogConfig { segment: 4096, ..LogConfig::default() };
     let log = Log::open(disk, config, Arc::new(NoStagedFiles), Arc::new(|_| {})).unwrap();
-    let proxy = Proxy::new(log.clone());
+    let proxy = WitnessProxy::new(log.clone());
     let id = log_id(EntryId { term: 1, index: 0 });
     proxy.start(NodeId(9));
     let entries = vec![Entry::new_blank(id)];
@@ -200,7 +200,7 @@ async fn the_witness_votes_only_beside_two_nodes() {
     cluster.adjust_until(|now| now.witness.is_some()).await;
     assert_ne!(cluster.record().voter, first_number);
 
-    cluster.leader().await.change_registry(Change::Witness(None)).await.unwrap().unwrap();
+    cluster.leader().await.change_registry(Change::SetWitness(None)).await.unwrap().unwrap();
     cluster.adjust_until(|now| now.witness.is_none()).await;
 }
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::network::{Net, NetLinks};
 use crate::log::staged::StagedWriter;
 use crate::testing::TestReplica;
-use crate::witness::Proxy;
+use crate::witness::WitnessProxy;
 use crate::{Compaction, Member, NoStagedFiles, RaftConfig, RaftNode, StagedFiles};
 use litefs_py_base::engine::BoxedFuture;
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
@@ -47,7 +47,7 @@ pub struct FakeWitness {
     /// A return has arrived from a node that still cast the vote.
     pub has_early_return: bool,
     pub requests: BTreeMap<u64, usize>,
-    proxies: BTreeMap<u64, Arc<Proxy>>,
+    proxies: BTreeMap<u64, Arc<WitnessProxy>>,
 }
 
 impl FakeWitness {
@@ -115,7 +115,8 @@ impl Witness for FakeClient {
                 Some(next)
                     if next.holder.is_none() && next.voter == witness.lender.record().voter =>
                 {
-                    witness.has_early_return |= witness.proxies[&node].voter().is_some();
+                    witness.has_early_return |=
+                        witness.proxies[&node].borrowed_voter_id().is_some();
                     if let Some(late) = &mut witness.late_returns {
                         late.push(next.clone());
                         return lost;
@@ -133,7 +134,7 @@ impl Witness for FakeClient {
 pub struct HangingDisk(pub RwLock<()>);
 
 impl StagedFiles for HangingDisk {
-    fn has(&self, _: [u8; 32], _: u64) -> bool {
+    fn confirm_and_retain(&self, _: [u8; 32], _: u64) -> bool {
         if std::thread::current().name() == Some("raft-log") {
             drop(self.0.read());
         }
@@ -195,7 +196,7 @@ impl Cluster {
         while cluster
             .leader()
             .await
-            .change_registry(Change::Witness(Some(witness.clone())))
+            .change_registry(Change::SetWitness(Some(witness.clone())))
             .await
             .is_err()
         {}
@@ -212,11 +213,15 @@ impl Cluster {
         let config = RaftConfig {
             bootstrap: (id < 3).then(|| (1..=2).map(|id| (NodeId(id), member(id))).collect()),
             peers: (1..=2).filter(|other| *other != id).map(NodeId).collect(),
-            newcomer: id == 3,
+            has_new_id: id == 3,
             heartbeat: Duration::from_millis(15),
             election: (Duration::from_millis(60), Duration::from_millis(120)),
             log: super::SMALL_LOG,
-            compaction: Compaction { after: 1 << 30, keep: 200, most: 1 << 30 },
+            compaction: Compaction {
+                trigger_bytes: 1 << 30,
+                keep_bytes: 200,
+                keep_bytes_max: 1 << 30,
+            },
             dial: Arc::new(move |registration| {
                 let address = registration.address.clone();
                 Arc::new(FakeClient { node: id, address, witness: Arc::clone(&witness) })
@@ -232,7 +237,7 @@ impl Cluster {
         let raft = RaftNode::start_with(config, links, replica.clone(), disk.clone());
         let raft = raft.await.unwrap();
         self.net.join(id, &raft.inner.services);
-        self.witness.lock().proxies.insert(id, Arc::clone(&raft.inner.services.proxy));
+        self.witness.lock().proxies.insert(id, Arc::clone(&raft.inner.services.witness_proxy));
         let node = raft.clone();
         let can_share = self.can_share.clone();
         let shares = self.shares.clone();

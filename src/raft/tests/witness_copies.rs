@@ -21,7 +21,7 @@ fn copy_directory(from: &Path, to: &Path) {
 }
 
 fn problem(cluster: &Cluster, id: u64) -> String {
-    cluster.raft(id).witness().and_then(|witness| witness.problem).unwrap_or_default()
+    cluster.raft(id).witness_report().and_then(|witness| witness.problem).unwrap_or_default()
 }
 
 /// A process in the name of this node, which has all that the record asks for and never stops.
@@ -29,12 +29,12 @@ fn twin(cluster: &Cluster, id: u64, credit: Credibility) -> Question {
     let caller = Caller {
         node: NodeId(id),
         process: 1,
-        credit,
+        credibility: credit,
         silence_max_ms: 3_600_000,
         voter: cluster.record().voter,
-        last: Some(EntryId { term: u64::MAX, index: 0 }),
+        last_entry: Some(EntryId { term: u64::MAX, index: 0 }),
         committed: None,
-        seen: None,
+        last_record: None,
         receipt: Some(0),
     };
     Question { caller: Some(caller), ..Question::default() }
@@ -107,7 +107,7 @@ async fn a_record_that_a_clone_has_spoiled_is_renewed_when_the_clone_is_gone() {
     cluster.witness.lock().is_down = false;
     until("the report", || {
         !problem(&cluster, leader).is_empty()
-            && cluster.raft(leader).witness().unwrap().is_reachable
+            && cluster.raft(leader).witness_report().unwrap().is_reachable
     })
     .await;
     assert!(!cluster.leader().await.adjust_witness("test").await.unwrap());
@@ -187,7 +187,7 @@ async fn the_holder_tells_a_new_witness_of_its_loan() {
     cluster.witness.lock().address = "new".into();
     cluster.witness.lock().restart(WitnessRecord::default());
     let new = WitnessRegistration { id: 8, address: "new".into(), token: "other".into() };
-    cluster.raft(holder).change_registry(Change::Witness(Some(new))).await.unwrap().unwrap();
+    cluster.raft(holder).change_registry(Change::SetWitness(Some(new))).await.unwrap().unwrap();
     until("the record", || cluster.holder() == Some(holder)).await;
     assert_eq!(cluster.record().owner.unwrap().id, 8);
     cluster.stop(holder).await;
@@ -202,7 +202,7 @@ async fn a_node_finds_a_moved_witness_before_it_knows_that_the_move_is_committed
     let moved = WitnessRegistration { id: 7, address: "moved".into(), token: String::new() };
     let raft = cluster.raft(node).clone();
     let last = raft.inner.log.last();
-    raft.submit_change(raft.status().term, Change::Witness(Some(moved))).await.unwrap();
+    raft.submit_change(raft.status().term, Change::SetWitness(Some(moved))).await.unwrap();
     until("the entry", || raft.inner.log.last() > last).await;
     cluster.stop(node).await;
     cluster.witness.lock().address = "moved".into();

@@ -202,12 +202,12 @@ impl WitnessLink {
         Caller {
             node: self.node,
             process,
-            credit: credibility,
+            credibility,
             silence_max_ms: (self.base_delay * SILENCE_FACTOR).as_millis() as u64,
             voter,
             committed: self.machine.log.committed(),
-            last: self.machine.log.last(),
-            seen: last_record,
+            last_entry: self.machine.log.last(),
+            last_record,
             receipt: Some(receipt),
         }
     }
@@ -274,7 +274,8 @@ fn find_registration(log: &Log) -> io::Result<Option<(EntryId, WitnessRegistrati
     // A limit of 0 bytes still reads one entry.
     for index in (next_index(log.committed())..next_index(log.last())).rev() {
         if let Some(entry) = log.read(index..index + 1, 0)?.pop()
-            && let Payload::Normal(Proposal::Change(Change::Witness(Some(found)))) = entry.payload
+            && let Payload::Normal(Proposal::Change(Change::SetWitness(Some(found)))) =
+                entry.payload
         {
             return Ok(Some((entry_id(&entry.log_id), found)));
         }

@@ -115,7 +115,7 @@ impl Loan<'_> {
             tokio::select! {
                 () = self.hold(copy_blocks) => self.give_back().await,
                 () = self.maintain_until_revoked(loan_record) => {
-                    self.node.services.proxy.stop();
+                    self.node.services.witness_proxy.stop();
                     tracing::error!(
                         "the witness's record was changed while this node held its vote, by litefs-py recover or by a \
                          clone; this node no longer works alone"
@@ -146,7 +146,7 @@ impl Loan<'_> {
     /// this node's log is not outdated, and the witness does not take this process for a clone.
     fn check_would_lend(&self, answer: &Answer) -> Result<(), LoanRefusal> {
         answer.record.may_lend(self.parties.witness, self.node.id, self.node.log.last())?;
-        answer.recognition.map_or(Ok(()), Recognition::check)
+        answer.recognition.map_or(Ok(()), Recognition::check_may_borrow)
     }
 
     /// Swaps this node into the record as the holder, and returns the new record.
@@ -154,7 +154,7 @@ impl Loan<'_> {
         let Inner { id, log, services, .. } = self.node;
         // **A node that has lost its log does not borrow** until it has caught up. It may lack entries that it has
         // acknowledged, so it must not lead by the witness's vote.
-        if !services.joining.is_member() {
+        if !services.participation.is_full_member() {
             cov_mark::hit!(joining_node_cannot_borrow);
             return Err(BorrowError::Joining);
         }
@@ -198,7 +198,7 @@ impl Loan<'_> {
     /// If the partner is lost again before that, the proxy starts again. That needs no swap, because this node has not
     /// yet asked to give the vote back.
     async fn hold(&self, copy_blocks: &CopyBlocks<'_>) {
-        let proxy = &self.node.services.proxy;
+        let proxy = &self.node.services.witness_proxy;
         loop {
             proxy.start(self.parties.witness);
             tracing::warn!(

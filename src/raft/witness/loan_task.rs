@@ -100,7 +100,7 @@ impl RaftNode {
         };
 
         // A loan that was under way has been cancelled, so its proxy has to be stopped.
-        node.services.proxy.stop();
+        node.services.witness_proxy.stop();
         link.identity.lock().note_unsteady_contact();
         ending
     }

@@ -20,7 +20,7 @@ mod revocation;
 mod voting;
 
 pub use link::WitnessLink;
-pub use proxy::Proxy;
+pub use proxy::WitnessProxy;
 
 use crate::RaftNode;
 use litefs_py_base::NodeId;
@@ -44,7 +44,9 @@ pub struct WitnessReport {
 impl RaftNode {
     /// Whether this node is a quorum by itself, because it casts the witness's vote.
     pub fn works_alone(&self) -> bool {
-        let Some(borrowed_voter) = self.inner.services.proxy.voter() else { return false };
+        let Some(borrowed_voter) = self.inner.services.witness_proxy.borrowed_voter_id() else {
+            return false;
+        };
         let membership = self.membership();
         let membership = membership.borrow();
         // The borrowed vote makes a quorum only while it is the witness's present one, and the voters are not changing.
@@ -67,8 +69,7 @@ impl RaftNode {
     }
 
     /// Describes the witness by its last answer, or returns `None` if the cluster has no witness.
-    // RENAME witness -> witness_report
-    pub fn witness(&self) -> Option<WitnessReport> {
+    pub fn witness_report(&self) -> Option<WitnessReport> {
         let own_id = self.inner.id;
         let services = &self.inner.services;
         let registration = services.witness.registration().ok()?;
@@ -98,7 +99,11 @@ impl RaftNode {
             address: registration.address,
             votes: voter_id.is_some(),
             is_reachable: answer.is_ok(),
-            holder: if services.proxy.voter().is_some() { Some(own_id) } else { recorded_holder },
+            holder: if services.witness_proxy.borrowed_voter_id().is_some() {
+                Some(own_id)
+            } else {
+                recorded_holder
+            },
             problem,
             warning: warning.map(str::to_owned),
         })
@@ -123,7 +128,7 @@ impl RaftNode {
     fn loan_refusal(&self, answer: &Answer, voter_id: NodeId) -> Option<LoanRefusal> {
         // The witness has judged this process when it answered, and may have taken it for a clone, for example. But a
         // log that was behind then may have caught up since.
-        if let Some(Err(refusal)) = answer.recognition.map(Recognition::check)
+        if let Some(Err(refusal)) = answer.recognition.map(Recognition::check_may_borrow)
             && refusal != LoanRefusal::Behind
         {
             return Some(refusal);
@@ -138,6 +143,6 @@ impl RaftNode {
 
 /// The warning for a witness that takes this process for the original of a node, and also hears from a copy of it.
 fn clone_warning(answer: &Answer) -> Option<&'static str> {
-    let has_clone = answer.recognition == Some(Recognition::Original);
+    let has_clone = answer.recognition == Some(Recognition::OriginalWithClone);
     has_clone.then_some("the witness hears from a clone of a node; switch the clone off")
 }

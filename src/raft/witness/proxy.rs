@@ -32,8 +32,7 @@ use litefs_py_base::NodeId;
 const STOPPED_PAUSE: Duration = Duration::from_millis(250);
 
 /// The local stand-in for the witness. Its methods take the voter id to which openraft has addressed a request.
-// RENAME Proxy -> WitnessProxy
-pub struct Proxy {
+pub struct WitnessProxy {
     /// The id of the witness whose vote this node casts, or `None` while the proxy is stopped.
     voter: watch::Sender<Option<NodeId>>,
     log: Log,
@@ -43,14 +42,13 @@ fn stopped() -> Unreachable<Types> {
     Unreachable::new(&LinkError::new("this node does not hold the witness's vote"))
 }
 
-impl Proxy {
+impl WitnessProxy {
     pub fn new(log: Log) -> Arc<Self> {
         Arc::new(Self { voter: watch::Sender::default(), log })
     }
 
     /// The id of the witness whose vote this node casts, or `None` while the proxy is stopped.
-    // RENAME voter -> borrowed_voter_id
-    pub fn voter(&self) -> Option<NodeId> {
+    pub fn borrowed_voter_id(&self) -> Option<NodeId> {
         *self.voter.borrow()
     }
 
@@ -73,9 +71,8 @@ impl Proxy {
     }
 
     /// Succeeds if the proxy is running for this voter.
-    // RENAME check -> check_running
-    pub fn check(&self, voter: u64) -> Result<(), RPCError<Types>> {
-        if self.voter() == Some(NodeId(voter)) { Ok(()) } else { Err(stopped().into()) }
+    pub fn check_running(&self, voter: u64) -> Result<(), RPCError<Types>> {
+        if self.borrowed_voter_id() == Some(NodeId(voter)) { Ok(()) } else { Err(stopped().into()) }
     }
 
     /// Succeeds as soon as the proxy runs for this voter, and fails if it does not within [`STOPPED_PAUSE`].
@@ -86,13 +83,12 @@ impl Proxy {
     }
 
     /// Grants a request for a vote or a pre-vote, if the proxy is running.
-    // RENAME grant -> grant_vote
-    pub fn grant(
+    pub fn grant_vote(
         &self,
         voter: u64,
         request: &VoteRequest<Types>,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.check(voter)?;
+        self.check_running(voter)?;
         let (last_entry, is_granted) = (None, true);
         Ok(VoteResponse::new(request.vote, last_entry, is_granted))
     }
@@ -142,6 +138,6 @@ impl Proxy {
             self.log.wait_flushed(last.index).await.map_err(|error| Unreachable::new(&error))?;
         }
         // The proxy may have been stopped during the wait.
-        self.check(voter).map(|()| last)
+        self.check_running(voter).map(|()| last)
     }
 }

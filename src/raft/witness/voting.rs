@@ -76,7 +76,7 @@ impl RaftNode {
         }
 
         // Take the vote away.
-        if !self.has_partner() {
+        if !self.is_partner_in_sync() {
             return Err(failed(&"the witness keeps its vote until both nodes have caught up"));
         }
         if is_registered {
@@ -92,8 +92,7 @@ impl RaftNode {
 
     /// On the leader: whether each other voting node is connected and has caught up, and this node does not commit alone
     /// with the witness's borrowed vote.
-    // RENAME has_partner -> is_partner_in_sync
-    pub fn has_partner(&self) -> bool {
+    pub fn is_partner_in_sync(&self) -> bool {
         let status = self.status();
         let mut others = status.voters.iter().filter(|id| **id != status.id);
         !self.works_alone()
@@ -118,7 +117,7 @@ impl RaftNode {
         // node could borrow. Then both were restored from older copies, or a copy of a node has reported that floor.
         let is_floor_too_high = answer.record.floor > self.inner.log.last();
         // If the witness would not lend to this process, this may be the copy, and the record is left to the original.
-        (is_for_other_vote || is_floor_too_high) && recognition.is_rightful()
+        (is_for_other_vote || is_floor_too_high) && recognition.may_borrow()
     }
 
     /// Writes a new record for a witness that is not in Raft's membership, and makes it a voter if exactly two nodes
@@ -178,7 +177,7 @@ impl RaftNode {
     /// entry which has set them is committed. Returns the last committed entry.
     async fn confirm_stable_voters(&self, membership: &Membership) -> Result<EntryId, RaftError> {
         let services = &self.inner.services;
-        let read_index = services.read_index.read(&self.inner.raft, &services.proxy);
+        let read_index = services.read_index.read(&self.inner.raft, &services.witness_proxy);
         let committed = tokio::time::timeout(READ_TIMEOUT, read_index).await;
         let committed = committed.map_err(|_| RaftError::Timeout(READ_TIMEOUT))??;
 

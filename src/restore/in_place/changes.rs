@@ -11,11 +11,9 @@ pub struct Options {
     /// Whether to continue if the present content cannot be backed up.
     pub force: bool,
     /// Whether to remove files that were created after the restored state.
-    // RENAME removes -> removes_extra_files
-    pub removes: bool,
+    pub removes_extra_files: bool,
     /// Whether this restores to a new path, which must not exist yet.
-    // RENAME is_new -> is_to_new_path
-    pub is_new: bool,
+    pub is_to_new_path: bool,
 }
 
 /// The files and databases that a restore has to write.

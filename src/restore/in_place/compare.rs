@@ -127,7 +127,7 @@ impl<'a> Comparison<'a> {
         let has_only_these_names = live.nlink() == names.len() as u64;
         // `hard_links` counts the names after the first.
         let has_links_of_backup =
-            live.nlink() == u64::from(entry.hard_links) + 1 && ctime_ns(&live) == entry.ctime_ns;
+            live.nlink() == u64::from(entry.extra_names) + 1 && ctime_ns(&live) == entry.ctime_ns;
         let has_right_links = has_only_these_names || has_links_of_backup;
         let has_same_kind_and_size =
             live.mode() & libc::S_IFMT == entry.kind() && live.len() == entry.size;

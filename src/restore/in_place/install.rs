@@ -91,9 +91,12 @@ impl Installer<'_> {
         if self.contents.is_directory() {
             let Self { contents, mount, skipped, .. } = *self;
             let extra_files = ExtraFiles { contents, mount, skipped };
-            let paths =
-                if self.options.removes { extra_files.remove()? } else { extra_files.list()? };
-            outcome.later = paths.len();
+            let paths = if self.options.removes_extra_files {
+                extra_files.remove()?
+            } else {
+                extra_files.list()?
+            };
+            outcome.extra_files = paths.len();
         }
         self.set_all_attributes()
     }
@@ -195,7 +198,7 @@ impl Installer<'_> {
         // `replace` runs this under the write lock, so no transaction comes between the backup and the restore.
         let before_writing = || match position_of(&live_path) {
             // A program has created a database at the new path meanwhile.
-            Some(_) if self.options.is_new => Err(RestoreError::Taken(live_path.clone())),
+            Some(_) if self.options.is_to_new_path => Err(RestoreError::Taken(live_path.clone())),
             Some(position) if keeps_undo => {
                 match self.undo_backup.cover_database(path, &position)? {
                     Coverage::Covered => Ok(Some(position)),
@@ -213,7 +216,7 @@ impl Installer<'_> {
     fn create_empty_database(&self, path: &Path, permissions: Permissions) -> io::Result<()> {
         let live_path = self.mount.absolute_path(path);
         // A restore to a new path must not remove anything.
-        if !self.options.is_new {
+        if !self.options.is_to_new_path {
             self.remove_newer_journals(path)?;
             remove(&live_path)?;
         }

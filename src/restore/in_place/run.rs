@@ -82,7 +82,7 @@ impl<'a> InPlace<'a> {
         let contents = self.contents;
         let observer = self.source.observer;
         let changes = self.plan_changes(mount, &changed)?;
-        if !options.is_new {
+        if !options.is_to_new_path {
             self.check_owners(mount, &changes)?;
         }
         self.written.clone_from(&changes.databases);

@@ -106,7 +106,7 @@ impl UndoBackup<'_> {
             return Ok(true);
         }
         let Self { contents, mount, skipped, .. } = *self;
-        let removes_extra_files = self.options.removes && contents.is_directory();
+        let removes_extra_files = self.options.removes_extra_files && contents.is_directory();
         Ok(removes_extra_files && !ExtraFiles { contents, mount, skipped }.list()?.is_empty())
     }
 

@@ -38,11 +38,13 @@ use litefs_py_config::{
 use litefs_py_guard::OptionsError;
 use litefs_py_mesh::SharedIdentity;
 use litefs_py_witness::{PORT_DEFAULT, Token};
-use settings::placeholder;
-use values::{check_gateway, default_profile, mac_address, ssh_key, validity};
+use settings::fallback_config;
+use values::{
+    check_gateway, keep_default_profile, parse_mac_address, parse_ssh_key, parse_validity,
+};
 
 pub use settings::Settings;
-pub(crate) use values::host;
+pub(crate) use values::parse_host;
 
 /// How long a seed is valid if the description has no `expires`.
 const VALIDITY_DEFAULT: Duration = Duration::from_hours(7 * 24);
@@ -244,7 +246,9 @@ impl Reader {
         let cluster = described.cluster.value.clone();
         self.report_error(location_of(&described.cluster), check_name(&cluster));
         let valid_for = match described.expires {
-            Some(expires) => self.ok_or_report(location_of(&expires), validity(&expires.value)),
+            Some(expires) => {
+                self.ok_or_report(location_of(&expires), parse_validity(&expires.value))
+            }
             None => None,
         };
         let valid_for = valid_for.unwrap_or(VALIDITY_DEFAULT);
@@ -290,7 +294,7 @@ impl Reader {
         }
         let mut ssh_keys = Vec::new();
         for key in described.ssh_keys.iter().flatten() {
-            ssh_keys.extend(self.ok_or_report(location_of(key), ssh_key(&key.value)));
+            ssh_keys.extend(self.ok_or_report(location_of(key), parse_ssh_key(&key.value)));
         }
 
         let applications = self.read_applications(
@@ -352,7 +356,7 @@ impl Reader {
             Ok(settings) => settings.config,
             Err(ConfigError(problems)) => {
                 self.problems.extend(problems.into_iter().map(|problem| Problem { at, ..problem }));
-                placeholder()
+                fallback_config()
             }
         }
     }
@@ -407,7 +411,8 @@ impl Reader {
             let read = std::fs::read(&path).map_err(failed("read", path));
             if let Some(bytes) = self.ok_or_report(at, read) {
                 // A file of credentials may have further profiles, which the machines must not get.
-                let content = if name == "backup-key" { bytes } else { default_profile(&bytes) };
+                let content =
+                    if name == "backup-key" { bytes } else { keep_default_profile(&bytes) };
                 secrets.insert(name.to_owned(), Content(content));
             }
             *path = Path::new(SECRETS_DIRECTORY).join(name);
@@ -434,11 +439,12 @@ impl Reader {
         for DescribedMachine { name, address, mac } in &described.value {
             self.report_error(location_of(name), check_name(&name.value));
             // After an invalid address, `host` is empty, and the further checks of the address are skipped.
-            let (host, prefix) =
-                self.ok_or_report(location_of(address), host(&address.value)).unwrap_or_default();
+            let (host, prefix) = self
+                .ok_or_report(location_of(address), parse_host(&address.value))
+                .unwrap_or_default();
             let parsed_mac = mac
                 .as_ref()
-                .and_then(|mac| self.ok_or_report(location_of(mac), mac_address(&mac.value)));
+                .and_then(|mac| self.ok_or_report(location_of(mac), parse_mac_address(&mac.value)));
 
             // A MAC address and a prefix length go together, because both serve to set up the machine's network.
             if parsed_mac.is_some() && prefix.is_none() && !host.is_empty() {

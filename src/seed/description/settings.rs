@@ -14,8 +14,7 @@ use serde_json::{Value, json};
 use litefs_py_config::{Config, ConfigError, EngineKind, Member, Problem};
 
 /// Returns a configuration with every default. Each machine replaces its identity.
-// RENAME placeholder -> fallback_config
-pub fn placeholder() -> Config {
+pub fn fallback_config() -> Config {
     Config::new("seed", 1, vec![Member { id: 1, name: "seed".into(), address: "seed:1".into() }])
 }
 
@@ -28,7 +27,7 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Self {
-        Self { config: placeholder(), engine: None }
+        Self { config: fallback_config(), engine: None }
     }
 }
 
@@ -67,7 +66,7 @@ impl<'de> Visitor<'de> for SettingsVisitor {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, given: A) -> Result<Settings, A::Error> {
-        let Config { cluster, node, members, .. } = placeholder();
+        let Config { cluster, node, members, .. } = fallback_config();
         let identity = vec![json!(cluster), json!(node), json!(members), json!(false)];
         let mut keys = WithIdentity { identity, given, has_engine: false };
         let config = Config::deserialize(MapAccessDeserializer::new(&mut keys))?;

@@ -16,8 +16,7 @@ use litefs_py_guard::address_bits;
 const VALIDITY_MAX: Duration = Duration::from_hours(366 * 24);
 
 /// Parses `expires`, the time for which the seed is valid.
-// RENAME validity -> parse_validity
-pub fn validity(text: &str) -> Result<Duration, String> {
+pub fn parse_validity(text: &str) -> Result<Duration, String> {
     let validity = parse_duration(text).map_err(|error| error.to_string())?;
     if (Duration::from_secs(1)..=VALIDITY_MAX).contains(&validity) {
         Ok(validity)
@@ -27,8 +26,7 @@ pub fn validity(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a machine's address. Returns the IP address or DNS name, and the length of the network prefix if one is given.
-// RENAME host -> parse_host
-pub fn host(text: &str) -> Result<(String, Option<u8>), String> {
+pub fn parse_host(text: &str) -> Result<(String, Option<u8>), String> {
     let (host, prefix) =
         text.split_once('/').map_or((text, None), |(host, bits)| (host, Some(bits)));
     let wrong = || {
@@ -68,8 +66,7 @@ pub fn check_gateway(gateway: IpAddr, machines: &[Machine]) -> Result<(), String
 }
 
 /// Returns a MAC address in lower case with colons. It also takes the form with hyphens, which Windows prints.
-// RENAME mac_address -> parse_mac_address
-pub fn mac_address(text: &str) -> Result<String, String> {
+pub fn parse_mac_address(text: &str) -> Result<String, String> {
     let parts: Vec<_> = text.split([':', '-']).collect();
     let is_byte = |part: &&str| part.len() == 2 && part.bytes().all(|it| it.is_ascii_hexdigit());
     if parts.len() == 6 && parts.iter().all(is_byte) {
@@ -80,8 +77,7 @@ pub fn mac_address(text: &str) -> Result<String, String> {
 
 /// Checks a line of `authorized_keys`, and returns it with plain spaces. A whole key begins with its own type, and
 /// consists of fields with lengths (RFC 4253, 6.6).
-// RENAME ssh_key -> parse_ssh_key
-pub fn ssh_key(text: &str) -> Result<String, &'static str> {
+pub fn parse_ssh_key(text: &str) -> Result<String, &'static str> {
     let is_key = |kind: &str, encoded: &str| {
         let bytes = STANDARD.decode(encoded).ok()?;
         let mut rest = &bytes[..];
@@ -112,8 +108,7 @@ pub fn ssh_key(text: &str) -> Result<String, &'static str> {
 }
 
 /// Leaves the other profiles out of a file like `~/.aws/credentials`.
-// RENAME default_profile -> keep_default_profile
-pub fn default_profile(file: &[u8]) -> Vec<u8> {
+pub fn keep_default_profile(file: &[u8]) -> Vec<u8> {
     let text = text::decode(file).unwrap_or_default();
     text::default_section(&text).collect::<String>().into_bytes()
 }

@@ -237,7 +237,7 @@ impl<'a> Appender<'a> {
         commit: u32,
     ) -> Result<Vec<u8>, StoreError> {
         let Some(HeldPage { pgno, bytes: page }) = held else { return Ok(Vec::new()) };
-        changes.page(pgno, &page).map_err(|e| self.location.change_error(e))?;
+        changes.add_page(pgno, &page).map_err(|e| self.location.change_error(e))?;
         writer
             .frame(pgno, &page, commit)
             .map_err(|e| self.location.io_error("appending frames", "wal", e))?;

@@ -100,8 +100,7 @@ impl<'a> ExclusiveUse<'a> {
     ///
     /// # Errors
     /// The wal-index cannot be written.
-    // RENAME index_for_application -> on_commit
-    pub fn index_for_application(&self, tip: Option<WalTip>) -> Result<(), StoreError> {
+    pub fn on_commit(&self, tip: Option<WalTip>) -> Result<(), StoreError> {
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
         if let Some(tip) = tip
@@ -119,8 +118,7 @@ impl<'a> ExclusiveUse<'a> {
     ///
     /// # Errors
     /// The wal-index cannot be written.
-    // RENAME mark_backfilled -> on_checkpoint
-    pub fn mark_backfilled(&self) -> Result<(), StoreError> {
+    pub fn on_checkpoint(&self) -> Result<(), StoreError> {
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
         wal_index::set_backfill(&view, live.max_frame).map_err(|e| self.location.index_error(e))
@@ -131,8 +129,7 @@ impl<'a> ExclusiveUse<'a> {
     ///
     /// # Errors
     /// The wal-index cannot be written.
-    // RENAME forget_frames -> on_truncate
-    pub fn forget_frames(&self) -> Result<(), StoreError> {
+    pub fn on_truncate(&self) -> Result<(), StoreError> {
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
         self.wal.restart(&view, &live, next_salts(live.salts))
@@ -143,8 +140,7 @@ impl<'a> ExclusiveUse<'a> {
     ///
     /// # Errors
     /// The file system reports an error. The WAL then stays in use.
-    // RENAME end_wal -> on_unlink
-    pub fn end_wal(&self) -> Result<bool, StoreError> {
+    pub fn on_unlink(&self) -> Result<bool, StoreError> {
         self.history.publish_if_needed()?;
         let view = self.wal.view()?;
         let live = self.wal.live_header(&view)?;
@@ -152,11 +148,11 @@ impl<'a> ExclusiveUse<'a> {
         let has_uncopied_frames = info.backfill < live.max_frame;
         if has_uncopied_frames {
             // The next start replays the Raft log up to this mark, which has to cover every page that is written below.
-            self.ports.sync_mark()?;
+            self.ports.sync_committed_mark()?;
             self.copy_frames(&view, &live, info.backfill + 1)?;
         }
         if live.max_frame != 0 {
-            self.forget_frames()?;
+            self.on_truncate()?;
         }
         self.handles
             .files()?
@@ -201,10 +197,10 @@ mod tests {
     fn the_end_of_the_wal_copies_its_frames_into_the_file() {
         let mut fixture = Fixture::new(JournalMode::Wal);
         fixture.append();
-        assert!(fixture.database.exclusive_use().end_wal().unwrap());
+        assert!(fixture.database.exclusive_use().on_unlink().unwrap());
         assert!(fixture.file() == fixture.image());
         assert_eq!(fixture.database.handles().wal_len().unwrap(), 0);
-        assert!(!fixture.database.exclusive_use().end_wal().unwrap());
+        assert!(!fixture.database.exclusive_use().on_unlink().unwrap());
     }
 
     #[test]

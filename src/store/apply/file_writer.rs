@@ -76,7 +76,7 @@ impl<'a> FileWriter<'a> {
         overlay: &Overlay,
         progress: Progress<'_>,
     ) -> Result<(), StoreError> {
-        self.ports.sync_mark()?;
+        self.ports.sync_committed_mark()?;
         // If this process is killed during the write, the next daemon has to know that the file is half written.
         self.history.save_before_file_write();
         let files = self.handles.files()?;
@@ -120,15 +120,14 @@ impl<'a> FileWriter<'a> {
             return Ok(());
         };
         let mut pages = pinned.open(self.location)?;
-        self.write_pages(&mut pages)?;
+        self.replay_pages(&mut pages)?;
         pages.finish().map_err(|e| self.location.ltx_error(e))?;
         Ok(())
     }
 
     /// At startup, writes the pages of `source` into the database file, sets its size, and updates the page checksums.
     /// The result has the database's new size and checksum, which is computed from the bytes and not taken from `source`.
-    // RENAME write_pages -> replay_pages
-    pub(crate) fn write_pages(&self, source: &mut impl PageSource) -> Result<Preview, StoreError> {
+    pub(crate) fn replay_pages(&self, source: &mut impl PageSource) -> Result<Preview, StoreError> {
         let header = source.header();
         let writing = |e| self.location.io_error("replaying the log", "database", e);
         let files = self.handles.files()?;
@@ -150,7 +149,7 @@ impl<'a> FileWriter<'a> {
             while let Some(gap) = gaps.before(pgno) {
                 self.write_zero_page(&header, gap)?;
             }
-            changes.page(pgno, &page).map_err(|e| self.location.change_error(e))?;
+            changes.add_page(pgno, &page).map_err(|e| self.location.change_error(e))?;
             main.write_all_at(&page, offset_of(&header, pgno)).map_err(writing)?;
             sync.wrote(page.len()).map_err(writing)?;
         }
@@ -172,8 +171,7 @@ impl<'a> FileWriter<'a> {
     }
 
     /// Writes those pages of a snapshot that `changes` lists, and sets the size of the file.
-    // RENAME write_changed_pages -> install_snapshot_pages
-    pub(crate) fn write_changed_pages(
+    pub(crate) fn install_snapshot_pages(
         &self,
         snapshot: &PinnedFile,
         changes: &PageChanges,

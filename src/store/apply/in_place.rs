@@ -63,7 +63,7 @@ impl<'a> InPlaceApplier<'a> {
         entry: EntryId,
         progress: Progress<'_>,
     ) -> Result<Position, StoreError> {
-        self.history.begin_use()?;
+        self.history.open_and_save_progress()?;
         if self.history.state().recovering {
             self.replay(ltx, entry)
         } else {
@@ -100,7 +100,7 @@ impl<'a> InPlaceApplier<'a> {
         while let Some(pgno) =
             decoder.next_page(&mut page).map_err(|e| self.location.ltx_error(e))?
         {
-            changes.page(pgno, &page).map_err(|e| self.location.change_error(e))?;
+            changes.add_page(pgno, &page).map_err(|e| self.location.change_error(e))?;
             let offset = offset_of(&header, pgno);
             overlay.write(main, &directory, offset, &page).map_err(staging)?;
         }
@@ -136,7 +136,7 @@ impl<'a> InPlaceApplier<'a> {
         // The next start replays the Raft log only up to its *committed mark*. The mark must include `entry` before
         // the pages are written, or a crash would leave the file ahead of the Raft log.
         self.ports.sync_committed_mark_up_to(entry)?;
-        let written = self.writer.write_pages(&mut decoder)?;
+        let written = self.writer.replay_pages(&mut decoder)?;
         let trailer = decoder.finish().map_err(|e| self.location.ltx_error(e))?;
         let position = Position { txid: header.max_txid, checksum: trailer.post_apply };
         self.history.record_replayed(entry, position, written.pages);

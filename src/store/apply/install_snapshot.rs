@@ -66,8 +66,7 @@ impl<'a> SnapshotInstaller<'a> {
     ///
     /// The caller holds the WAL write lock. If the present content has transactions that the cluster lacks, the caller
     /// has saved it for the operator, because this overwrites it.
-    // RENAME append_pages -> install_through_wal
-    pub fn append_pages(
+    pub fn install_through_wal(
         &self,
         pages: &PageFile,
         entry: EntryId,
@@ -83,8 +82,7 @@ impl<'a> SnapshotInstaller<'a> {
     }
 
     /// Like [`Self::install_through_wal`], but into the database file. The caller holds the database exclusively.
-    // RENAME install_pages_in_place -> install_into_file
-    pub fn install_pages_in_place(
+    pub fn install_into_file(
         &self,
         pages: &PageFile,
         entry: EntryId,
@@ -116,7 +114,7 @@ impl<'a> SnapshotInstaller<'a> {
         let mut page = Vec::new();
         while let Some(pgno) = pages.next_page(&mut page).map_err(|e| self.location.ltx_error(e))? {
             if !self.history.has_page(header.page_size, pgno, &page) {
-                changes.page(pgno, &page).map_err(|e| self.location.change_error(e))?;
+                changes.add_page(pgno, &page).map_err(|e| self.location.change_error(e))?;
             }
         }
         let checksum = pages.finish().map_err(|e| self.location.ltx_error(e))?;
@@ -126,12 +124,12 @@ impl<'a> SnapshotInstaller<'a> {
         // Once the metadata names the snapshot, a full disk must not stop the installation halfway.
         self.handles.reserve_database(u64::from(header.commit) * u64::from(header.page_size))?;
         // Sync the mark up to which the next start replays the Raft log. The database file must not get ahead of it.
-        self.ports.sync_mark()?;
+        self.ports.sync_committed_mark()?;
         // Step 2. From here on, the next start completes the installation after a crash.
         let _metadata_lock = self.checkpoints.pin_snapshot(&verified, entry, incarnation)?;
 
         // Step 3.
-        self.writer.write_changed_pages(snapshot, &changes)?;
+        self.writer.install_snapshot_pages(snapshot, &changes)?;
         // Update the kernel's cache of the mount before the caller releases its locks, or a reader would get stale
         // pages. The range of length 0 from offset 0 is the whole file.
         self.writer.announce_file_size()?;
@@ -177,7 +175,7 @@ mod tests {
         let fixture = Fixture::new(JournalMode::Wal);
         let pages = received(&fixture, &source.image(), next.position);
         let installer = fixture.database.snapshot_installer();
-        let position = installer.install_pages_in_place(&pages, entry(9), Incarnation(1)).unwrap();
+        let position = installer.install_into_file(&pages, entry(9), Incarnation(1)).unwrap();
         assert_eq!(position, next.position);
         assert!(fixture.file() == source.image());
         assert_eq!(fixture.database.metadata().pinned, Some(9));
@@ -188,7 +186,7 @@ mod tests {
         let fixture = Fixture::new(JournalMode::Wal);
         let installer = fixture.database.snapshot_installer();
         let pages = received(&fixture, &vec![7; fixture.file().len()], fixture.database.position());
-        installer.append_pages(&pages, entry(9), Incarnation(1)).unwrap_err();
+        installer.install_through_wal(&pages, entry(9), Incarnation(1)).unwrap_err();
         assert!(!installer.location.pinned_pages_path(9).exists());
         assert_eq!(fixture.database.metadata().pinned, None);
     }

@@ -451,7 +451,7 @@ unsafe extern "C" fn write(
     // SQLite reads the wal-index.
     if !target.progress.lock().is_mark_synced {
         cov_mark::hit!(mark_is_synced_before_pages);
-        if target.ports.sync_mark().is_err() {
+        if target.ports.sync_committed_mark().is_err() {
             return ffi::SQLITE_IOERR_WRITE;
         }
         target.progress.lock().is_mark_synced = true;

@@ -51,11 +51,9 @@ pub enum Start {
     /// Only what was synced can be trusted, and no application has a database open.
     Afresh,
     /// The mount has ended, but the machine has kept running, so the files are as that daemon left them.
-    // RENAME Remount -> MountEnded
-    Remount,
+    MountEnded,
     /// The mount has outlived that daemon, so applications may have databases open.
-    // RENAME Resume -> MountKept
-    Resume,
+    MountKept,
 }
 
 /// The directory of one database, and its number.
@@ -89,16 +87,16 @@ pub fn open_all(slots: &[Slot], start: Start) -> Vec<Result<Option<Database>, St
 fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> {
     let resumed = match start {
         Start::Afresh => None,
-        Start::Remount => resume_if_commits_are_pending(slot),
-        Start::Resume => resume(slot.id, &slot.directory)?,
+        Start::MountEnded => resume_if_commits_are_pending(slot),
+        Start::MountKept => resume(slot.id, &slot.directory)?,
     };
     if resumed.is_some() {
         return Ok(resumed);
     }
     set_aside_overdue_commits(slot);
     let state_at_close = match start {
-        Start::Resume => AppliedState::load_closed(&slot.directory),
-        Start::Afresh | Start::Remount => None,
+        Start::MountKept => AppliedState::load_closed(&slot.directory),
+        Start::Afresh | Start::MountEnded => None,
     };
     recover_at(slot.id, &slot.directory, state_at_close)
 }

@@ -221,7 +221,7 @@ fn add_wal_pages(
             let mut bytes = vec![0; *page_size as usize];
             let offset = frame_offset(*page_size, frame) + FRAME_HEADER_SIZE as u64;
             files.wal.read_exact_at(&mut bytes, offset).map_err(reading)?;
-            changes.page(page, &bytes).map_err(|e| reading(std::io::Error::other(e)))?;
+            changes.add_page(page, &bytes).map_err(|e| reading(std::io::Error::other(e)))?;
         }
     }
     // Only the checksums of the preview are used, so its transaction number does not matter.

@@ -185,7 +185,7 @@ impl Store {
                 // Nothing was ever committed to this database.
                 Ok(None) => self.remove_slot(id, &directory)?,
                 // Applications may have the database open, so it cannot be set aside. Nothing in it was changed.
-                Err(why) if start == Start::Resume => return Err(why),
+                Err(why) if start == Start::MountKept => return Err(why),
                 Err(why) if why.is_damage() => {
                     set_aside.push((self.move_aside(&directory, now, &why.to_string())?, why));
                 }

@@ -38,10 +38,9 @@ const SCHEMA_COOKIE: Range<usize> = 40..44;
 
 /// The XOR of the checksums of pages other than page 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME LaterPagesChecksum -> ChecksumWithoutPage1
-pub struct LaterPagesChecksum(Checksum);
+pub struct ChecksumWithoutPage1(Checksum);
 
-impl LaterPagesChecksum {
+impl ChecksumWithoutPage1 {
     /// The checksum of no pages.
     pub const NONE: Self = Self(Checksum(Checksum::FLAG));
 
@@ -157,7 +156,7 @@ impl PageWriter {
     ///
     /// # Errors
     /// The file is no database of a mount, or SQLite fails.
-    pub fn checksum(self) -> Result<LaterPagesChecksum, SqliteFileError> {
+    pub fn checksum(self) -> Result<ChecksumWithoutPage1, SqliteFileError> {
         // Page 1 and the `-pos` file must be of the same state. The open read transaction keeps the daemon from
         // changing the journal mode, and with it page 1, between the two reads.
         let begin = || {
@@ -176,7 +175,7 @@ impl PageWriter {
         let why = "it has no position".to_owned();
         let sum = sum.ok_or(SqliteFileError::Damaged { path, why })?;
         // That is the checksum of all pages. `toggle` is an XOR, and takes page 1 out of it.
-        Ok(LaterPagesChecksum(Checksum(sum).toggle(page_checksum(1, &first_page))))
+        Ok(ChecksumWithoutPage1(Checksum(sum).toggle(page_checksum(1, &first_page))))
     }
 
     /// Whether the copy has every page of `file`, apart from the counters in the header that each commit sets.
@@ -186,7 +185,7 @@ impl PageWriter {
     pub fn has_content_of(self, file: &SqliteFile) -> Result<bool, SqliteFileError> {
         let first_page = file.page(1)?;
         let later_pages =
-            LaterPagesChecksum(file.checksum()?.toggle(page_checksum(1, &first_page)));
+            ChecksumWithoutPage1(file.checksum()?.toggle(page_checksum(1, &first_page)));
         let [copy, original] = [self.first_page.clone(), first_page].map(|mut page| {
             for counter in HEADER_BYTES_KEPT_BY_COPY.into_iter().chain([PAGE_COUNT, SCHEMA_COOKIE])
             {
@@ -276,7 +275,7 @@ mod tests {
             let sum = SqliteFile::open(&to).unwrap().checksum().unwrap();
             fs::write(beside(&to, "-pos"), format!("{:016x}/{:016x}\n", 1, sum.0)).unwrap();
             let found = PageWriter::begin(&to).unwrap().checksum().unwrap();
-            assert_eq!(found, LaterPagesChecksum::from_pages(4096, 0, &bytes_of(&from)));
+            assert_eq!(found, ChecksumWithoutPage1::from_pages(4096, 0, &bytes_of(&from)));
         }
     }
 }

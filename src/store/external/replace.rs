@@ -36,8 +36,7 @@ pub fn replace<T, E>(
 /// Whether SQLite can read this file as a database. If the mount has stored it as an ordinary file so far, opening it
 /// makes the mount convert it into a replicated database.
 #[must_use]
-// RENAME opens_as_database -> open_and_convert
-pub fn opens_as_database(path: &Path) -> bool {
+pub fn open_and_convert(path: &Path) -> bool {
     let count = "SELECT count(*) FROM sqlite_schema";
     // Look at the file without locks first, so that only a readable database is opened for writing and converted.
     if read_schema(path).is_err() {

@@ -77,8 +77,7 @@ fn run_quick_check(path: &Path) -> rusqlite::Result<Option<String>> {
 ///
 /// # Errors
 /// SQLite cannot open the database or roll the transaction back.
-// RENAME play_back -> roll_back_hot_journal
-pub fn play_back(path: &Path) -> Result<(), SqliteFileError> {
+pub fn roll_back_hot_journal(path: &Path) -> Result<(), SqliteFileError> {
     if !is_hot(&beside(path, "-journal"))? {
         return Ok(());
     }

@@ -322,7 +322,7 @@ impl SqliteFile {
         }
         let writing = |error| SqliteFileError::io("write", &self.path)(error);
         let main = File::options().write(true).open(&self.path).map_err(writing)?;
-        for pgno in self.pages_since(0) {
+        for pgno in self.pages_written_after_wal_offset(0) {
             let offset = u64::from(pgno - 1) * u64::from(self.header.page_size);
             main.write_all_at(&self.page(pgno)?, offset).map_err(writing)?;
         }
@@ -339,8 +339,7 @@ impl SqliteFile {
 
     /// The pages that commits after this offset in the WAL have written, sorted. Leaves out the
     /// lock page and pages that a later commit cut off.
-    // RENAME pages_since -> pages_written_after_wal_offset
-    pub fn pages_since(&self, offset: u64) -> Vec<u32> {
+    pub fn pages_written_after_wal_offset(&self, offset: u64) -> Vec<u32> {
         let page_size = self.header.page_size;
         let is_wanted = |pgno: u32, frame: u32| {
             wal::frame_offset(page_size, frame) >= offset

@@ -119,8 +119,7 @@ impl OpenFiles {
     }
 
     /// Invalidates the wal-index. Applications that still have the database open get `SQLITE_CANTOPEN` from now on.
-    // RENAME close_index -> invalidate_index
-    pub fn close_index(&self) -> std::io::Result<()> {
+    pub fn invalidate_index(&self) -> std::io::Result<()> {
         self.shm.view().map(|view| view.close())
     }
 

@@ -258,7 +258,9 @@ fn item_words(bytes: usize) -> usize {
 fn newest(view: &ShmView, value: RestartValue) -> Option<Item> {
     let items =
         [0, 1].into_iter().filter_map(|buffer| load(view, Address { value, buffer, start: 0 }));
-    items.reduce(|first, second| if is_newer(first.sequence, second.sequence) { first } else { second })
+    items.reduce(
+        |first, second| if is_newer(first.sequence, second.sequence) { first } else { second },
+    )
 }
 
 /// Compares two sequence numbers of one value. 0 marks a buffer that was never written. The numbers of a busy database

@@ -153,8 +153,7 @@ impl Shm {
     /// Maps `file` from now on, which is the same file opened through the mount. Call this before
     /// anybody uses the wal-index, and not from a FUSE worker: the workers must answer in the
     /// meantime.
-    // RENAME replace -> remap_through_mount
-    pub fn replace(&self, file: File) -> io::Result<()> {
+    pub fn remap_through_mount(&self, file: File) -> io::Result<()> {
         let len = (REGIONS_IN_ADVANCE * REGION_SIZE) as u64;
         extend(&self.backing, self.backing.metadata()?.len(), len)?;
         // Reading the size through the mount also tells it to the kernel.
@@ -198,7 +197,7 @@ impl Shm {
             new.store(region, word, old.load(region, word));
         };
         // Closing overwrites the header, so that is copied first.
-        let header_words = wal_index::closed().len() / 4;
+        let header_words = wal_index::closed_header_bytes().len() / 4;
         (0..header_words).for_each(copy_word);
         // Close before the read marks are copied. A reader checks the header again after it has set its mark, so one
         // whose mark misses the copy sees the closed header and does not begin to read.
@@ -243,7 +242,7 @@ impl Drop for Mapped {
 pub fn close(path: &Path) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     // The file is mapped, so its size must not change.
-    let header = wal_index::closed();
+    let header = wal_index::closed_header_bytes();
     if file.metadata()?.len() >= header.len() as u64 {
         file.write_all_at(&header, 0)?;
     }
@@ -274,7 +273,7 @@ fn regions_of(len: u64) -> usize {
 impl ShmView {
     /// Like [`close`], for a wal-index that is mapped.
     pub fn close(&self) {
-        for (word, bytes) in wal_index::closed().as_chunks().0.iter().enumerate() {
+        for (word, bytes) in wal_index::closed_header_bytes().as_chunks().0.iter().enumerate() {
             self.store(0, word, u32::from_ne_bytes(*bytes));
         }
         self.barrier();
@@ -363,7 +362,7 @@ mod tests {
         file.read_exact_at(&mut bytes, 20).unwrap();
         assert_eq!(u32::from_ne_bytes(bytes), 77);
         assert_eq!(old.load(0, 5), 77);
-        shm.replace(file).unwrap();
+        shm.remap_through_mount(file).unwrap();
         assert_eq!(shm.view().unwrap().load_u16(2, SLOTS - 1), 9);
         assert_eq!(view.load(3, 0), 0);
         assert_eq!(shm.file().metadata().unwrap().len(), (REGIONS_IN_ADVANCE * REGION_SIZE) as u64);
@@ -396,7 +395,7 @@ mod tests {
         drop(view);
         assert!(!shm.is_used());
         let through_mount = shm.file().try_clone().unwrap();
-        shm.replace(through_mount).unwrap();
+        shm.remap_through_mount(through_mount).unwrap();
         assert!(shm.is_used());
     }
 }

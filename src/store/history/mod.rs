@@ -99,8 +99,7 @@ impl History {
 
     /// The position of `visible`, after a look at the wal-index. Whoever waits until this has reached a transaction
     /// reads nothing stale afterwards.
-    // RENAME position -> visible_position
-    pub fn position(&self) -> Position {
+    pub fn visible_position(&self) -> Position {
         let mut state = self.state.lock();
         self.poll_wal_index(&mut state);
         state.visible.position
@@ -108,8 +107,7 @@ impl History {
 
     /// The position of the last committed transaction, on which the next one builds. It is ahead of
     /// [`Self::visible_position`] while a local writer has not published its transaction yet.
-    // RENAME head -> head_position
-    pub fn head(&self) -> Position {
+    pub fn head_position(&self) -> Position {
         self.state.lock().head.position
     }
 
@@ -248,8 +246,12 @@ impl History {
     ///
     /// The transaction becomes visible when its writer, or [`Self::publish_if_needed`], updates the wal-index. Doing it
     /// here would make SQLite add the same frames twice. Until then, no other transaction can be recorded.
-    // RENAME adopt -> record_local_commit
-    pub fn adopt(&self, preview: &Preview, entry: EntryId, tip: WalTip) -> Result<(), StoreError> {
+    pub fn record_local_commit(
+        &self,
+        preview: &Preview,
+        entry: EntryId,
+        tip: WalTip,
+    ) -> Result<(), StoreError> {
         let mut state = self.state.lock();
         self.poll_wal_index(&mut state);
         self.check_published(&state)?;
@@ -347,16 +349,16 @@ mod tests {
         let next = fixture.insert();
         let history = fixture.database.history();
         let tip = unpublished_tip(history);
-        history.adopt(&fixture.preview(), next.entry, tip).unwrap();
-        assert_eq!(history.head(), next.position);
-        assert_eq!(history.position(), before);
+        history.record_local_commit(&fixture.preview(), next.entry, tip).unwrap();
+        assert_eq!(history.head_position(), next.position);
+        assert_eq!(history.visible_position(), before);
         assert!(history.close_files().unwrap().is_none());
-        let second = history.adopt(&fixture.preview(), entry(3), tip);
+        let second = history.record_local_commit(&fixture.preview(), entry(3), tip);
         assert!(matches!(second, Err(StoreError::Unpublished { .. })));
 
         let view = history.wal().view().unwrap();
         wal_index::write_header(&view, &IndexHeader::from_tip(&tip, 1)).unwrap();
-        assert_eq!(history.position(), next.position);
+        assert_eq!(history.visible_position(), next.position);
     }
 
     #[test]
@@ -365,9 +367,9 @@ mod tests {
         let stale = fixture.preview();
         let next = fixture.append();
         let history = fixture.database.history();
-        let adopted = history.adopt(&stale, entry(3), unpublished_tip(history));
+        let adopted = history.record_local_commit(&stale, entry(3), unpublished_tip(history));
         assert!(matches!(adopted, Err(StoreError::Diverged { .. })));
-        assert_eq!(history.head(), next.position);
+        assert_eq!(history.head_position(), next.position);
     }
 
     #[test]

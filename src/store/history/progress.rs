@@ -48,8 +48,7 @@ impl History {
     ///
     /// # Errors
     /// The files cannot be opened.
-    // RENAME begin_use -> open_and_save_progress
-    pub fn begin_use(&self) -> Result<(), StoreError> {
+    pub fn open_and_save_progress(&self) -> Result<(), StoreError> {
         self.handles.files()?;
         self.save_progress();
         Ok(())

@@ -63,8 +63,7 @@ impl History {
 
     /// Advances the head, after the Raft log entry `entry` has committed the pending commits up to `tip`. Later ones
     /// remain as the tail.
-    // RENAME adopt_pending -> record_tail_committed
-    pub fn adopt_pending(
+    pub fn record_tail_committed(
         &self,
         preview: &Preview,
         entry: EntryId,

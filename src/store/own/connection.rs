@@ -134,8 +134,7 @@ impl OwnConnection {
     }
 
     /// Whether there is an overlay or a written page, so that SQLite sees something else than the stored database.
-    // RENAME has_written -> has_changes
-    pub fn has_written(&self) -> bool {
+    pub fn has_changes(&self) -> bool {
         let view = self.view.lock();
         !view.written.is_empty() || !view.overlay.is_unset()
     }

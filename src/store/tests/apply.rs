@@ -168,7 +168,7 @@ fn pages_left_out_are_zeros() {
     let pages: Vec<_> = [1, 2, 9].map(|p: u32| (p, &grown[(p as usize - 1) * 512..][..512])).into();
     let mut changes = PageChanges::new(512, 9);
     for (pgno, page) in &pages {
-        changes.page(*pgno, page).unwrap();
+        changes.add_page(*pgno, page).unwrap();
     }
     let to = node.database.history().preview(&changes).position;
     let ltx = origin.encode(9, &pages, to);
@@ -208,12 +208,12 @@ fn sqlite_and_the_store_append_to_the_same_wal_in_turns() {
         for pgno in 1..=live.pages {
             let mut page = Vec::new();
             source.read_page(pgno, &mut page).unwrap();
-            changes.page(pgno, &page).unwrap();
+            changes.add_page(pgno, &page).unwrap();
             pages.push(page);
         }
         let preview = node.database.history().preview(&changes);
         node.index += 1;
-        node.database.history().adopt(&preview, entry(node.index), after).unwrap();
+        node.database.history().record_local_commit(&preview, entry(node.index), after).unwrap();
         node.database.history().publish_if_needed().unwrap();
         assert_eq!(node.database.position(), preview.position);
         // The origin continues from there.

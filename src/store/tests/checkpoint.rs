@@ -237,11 +237,11 @@ fn the_end_of_a_wal_leaves_the_database_whole() {
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     node.append(&origin.run("INSERT INTO t VALUES (randomblob(30000))")).unwrap();
     node.append(&origin.run("UPDATE t SET v = randomblob(20000)")).unwrap();
-    assert!(node.database.exclusive_use().end_wal().unwrap());
+    assert!(node.database.exclusive_use().on_unlink().unwrap());
     assert_eq!(
         (node.database.wal().backfill().unwrap(), node.database.handles().wal_len().unwrap()),
         ((0, 0), 0)
     );
     assert!(node.database.scrubber().scrub(&|| ()).unwrap().corrupt_pages.is_empty());
-    assert!(!node.database.exclusive_use().end_wal().unwrap(), "nothing is left to copy");
+    assert!(!node.database.exclusive_use().on_unlink().unwrap(), "nothing is left to copy");
 }

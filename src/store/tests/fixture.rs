@@ -102,7 +102,7 @@ impl Fixture {
     pub fn preview(&self) -> Preview {
         let mut changes = PageChanges::new(PAGE_BYTES as u32, 2);
         for (pgno, page) in (1..).zip(self.origin.image.chunks(PAGE_BYTES)) {
-            changes.page(pgno, page).unwrap();
+            changes.add_page(pgno, page).unwrap();
         }
         self.database.history().preview(&changes)
     }

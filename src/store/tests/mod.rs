@@ -142,7 +142,7 @@ impl Origin {
         for (pgno, page) in (1..).zip(image.chunks(size)) {
             let offset = (pgno as usize - 1) * size;
             if self.image.get(offset..offset + size) != Some(page) {
-                changes.page(pgno, page).unwrap();
+                changes.add_page(pgno, page).unwrap();
                 pages_changed.push((pgno, page));
             }
         }

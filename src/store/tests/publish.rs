@@ -31,11 +31,11 @@ fn commit(node: &mut Node, sql: &str) -> (WalTip, Position) {
     for pgno in 1..=tip.pages {
         let mut page = Vec::new();
         source.read_page(pgno, &mut page).unwrap();
-        changes.page(pgno, &page).unwrap();
+        changes.add_page(pgno, &page).unwrap();
     }
     let preview = node.database.history().preview(&changes);
     node.index += 1;
-    node.database.history().adopt(&preview, entry(node.index), tip).unwrap();
+    node.database.history().record_local_commit(&preview, entry(node.index), tip).unwrap();
     (tip, preview.position)
 }
 

@@ -68,14 +68,14 @@ fn a_page_that_was_damaged_meanwhile_is_found() {
 fn an_open_database_is_resumed_unchanged() {
     let mut origin = Origin::wal(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
-    node.database.history().begin_use().unwrap();
+    node.database.history().open_and_save_progress().unwrap();
     node.database.restart_state().save_users(b"one reader");
     for number in 0..5 {
         node.append(&origin.run(&format!("INSERT INTO t VALUES ({number})"))).unwrap();
     }
     node.database.restart_state().save_proposal(b"the sixth");
     let dir = copy(&node);
-    let goes_on = Store::start(dir.path(), SystemTime::UNIX_EPOCH, Start::Resume);
+    let goes_on = Store::start(dir.path(), SystemTime::UNIX_EPOCH, Start::MountKept);
     let (_store, mut recovered) = goes_on.unwrap();
     let database = recovered.databases.pop().unwrap();
     assert_eq!(database.position(), origin.position);
@@ -106,7 +106,7 @@ fn unused() -> (Origin, Node) {
 #[test]
 fn the_log_is_not_replayed_into_a_database_that_nobody_has_open() {
     let (origin, node) = unused();
-    let database = next_start(&copy(&node), Start::Resume);
+    let database = next_start(&copy(&node), Start::MountKept);
     assert_eq!((database.position(), database.applied()), (origin.position, entry(3)));
     assert!(database.restart_state().take_inherited().unwrap().users.is_empty());
 }
@@ -118,7 +118,7 @@ fn the_log_is_not_replayed_into_a_database_whose_files_are_closed() {
     node.database.close_files().unwrap().unwrap().remove_index().unwrap();
     let dir = copy(&node);
     for _ in 0..2 {
-        let database = next_start(&dir, Start::Resume);
+        let database = next_start(&dir, Start::MountKept);
         assert_eq!((database.position(), database.applied()), (origin.position, entry(3)));
         assert_eq!(database.history().finish_recovery().unwrap(), origin.position);
         assert_eq!(database.metadata().applied, entry(1), "it is not durable");
@@ -133,7 +133,7 @@ fn a_database_file_that_was_emptied_is_found() {
     node.append(&origin.run("CREATE TABLE u(v); INSERT INTO t VALUES (3)")).unwrap();
     let dir = copy(&node);
     fs::write(dir.path().join("dbs/1/database"), []).unwrap();
-    let database = next_start(&dir, Start::Resume);
+    let database = next_start(&dir, Start::MountKept);
     assert_eq!(database.applied(), entry(1), "the log is replayed, and tells");
     assert!(database.history().finish_recovery().is_err());
 }
@@ -147,7 +147,7 @@ fn a_fresh_start_ignores_the_saved_progress() {
     node.database.close_files().unwrap().unwrap().remove_index().unwrap();
     let dir = copy(&node);
     assert_eq!(next_start(&dir, Start::Afresh).applied(), entry(1));
-    assert_eq!(next_start(&dir, Start::Resume).applied(), entry(1), "nothing is left of it");
+    assert_eq!(next_start(&dir, Start::MountKept).applied(), entry(1), "nothing is left of it");
 }
 
 /// The daemon was killed while it wrote a transaction into a database file that applications have open. The Raft log
@@ -156,7 +156,7 @@ fn a_fresh_start_ignores_the_saved_progress() {
 fn a_partly_written_transaction_is_completed_from_the_log() {
     let mut origin = Origin::rollback(4096);
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
-    node.database.history().begin_use().unwrap();
+    node.database.history().open_and_save_progress().unwrap();
     node.database.restart_state().save_users(b"one reader");
     let changes = ["INSERT INTO t VALUES (randomblob(30000))", "DELETE FROM t", "VACUUM"];
     for sql in changes {
@@ -171,7 +171,7 @@ fn a_partly_written_transaction_is_completed_from_the_log() {
             if written == pages {
                 file.set_len(next.image.len() as u64).unwrap();
             }
-            let database = next_start(&dir, Start::Resume);
+            let database = next_start(&dir, Start::MountKept);
             assert_eq!(database.position(), node.database.position());
             let entry = entry(node.index + 1);
             assert_eq!(database.apply_in_place(&next.ltx[..], entry).unwrap(), next.position);
@@ -179,11 +179,11 @@ fn a_partly_written_transaction_is_completed_from_the_log() {
             assert_eq!(database.restart_state().take_inherited().unwrap().users, b"one reader");
         }
         node.in_place(&next).unwrap();
-        let database = next_start(&copy(&node), Start::Resume);
+        let database = next_start(&copy(&node), Start::MountKept);
         assert_eq!(database.position(), next.position);
     }
     change_a_byte(&node.database.directory().join("database"), 100);
     let dir = copy(&node);
-    let broken = Store::start(dir.path(), SystemTime::UNIX_EPOCH, Start::Resume);
+    let broken = Store::start(dir.path(), SystemTime::UNIX_EPOCH, Start::MountKept);
     assert!(broken.is_err(), "a page changed that no transaction was writing");
 }

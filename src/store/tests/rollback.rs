@@ -14,7 +14,7 @@ fn an_overlay_is_committed_or_dropped() {
         let mut changes = PageChanges::new(4096, (next.image.len() / 4096) as u32);
         for (pgno, page) in (1_u32..).zip(next.image.chunks(4096)) {
             node.database.overlay().write(u64::from(pgno - 1) * 4096, page).unwrap();
-            changes.page(pgno, page).unwrap();
+            changes.add_page(pgno, page).unwrap();
         }
         assert!(node.database.overlay().has_changes());
         assert_eq!(node.database.overlay().size().unwrap(), next.image.len() as u64);
@@ -59,7 +59,7 @@ fn the_mark_is_durable_before_pages_change_in_place() {
     let mut changes = PageChanges::new(4096, (next.image.len() / 4096) as u32);
     for (pgno, page) in (1_u32..).zip(next.image.chunks(4096)) {
         node.database.overlay().write(u64::from(pgno - 1) * 4096, page).unwrap();
-        changes.page(pgno, page).unwrap();
+        changes.add_page(pgno, page).unwrap();
     }
     let preview = node.database.history().preview(&changes);
     let refused = node.database.overlay().commit(&preview, entry(2));

@@ -105,7 +105,7 @@ fn a_snapshot_is_installed_beneath_readers() {
     let at = node
         .database
         .snapshot_installer()
-        .append_pages(&received(&node, &theirs), entry(50), Incarnation(40))
+        .install_through_wal(&received(&node, &theirs), entry(50), Incarnation(40))
         .unwrap();
     node.unlock_write();
     assert_eq!(at, theirs.position);
@@ -122,7 +122,7 @@ fn a_snapshot_is_installed_beneath_readers() {
     empty
         .database
         .snapshot_installer()
-        .install_pages_in_place(&for_empty, entry(50), Incarnation(40))
+        .install_into_file(&for_empty, entry(50), Incarnation(40))
         .unwrap();
     assert_eq!(empty.database.position(), at);
     assert_eq!(empty.client().run("SELECT count(*) FROM t"), "5");
@@ -154,9 +154,13 @@ fn a_file_of_pages_is_installed_beneath_readers() {
         node.lock_write();
         let install = |file: PageFile| {
             if wal {
-                node.database.snapshot_installer().append_pages(&file, entry(50), Incarnation(1))
+                node.database.snapshot_installer().install_through_wal(
+                    &file,
+                    entry(50),
+                    Incarnation(1),
+                )
             } else {
-                node.database.snapshot_installer().install_pages_in_place(
+                node.database.snapshot_installer().install_into_file(
                     &file,
                     entry(50),
                     Incarnation(1),
@@ -227,11 +231,11 @@ fn a_snapshot_that_is_cut_short_is_whole_at_the_next_start() {
         let life = Incarnation(1);
         if wal {
             node.lock_write();
-            node.database.snapshot_installer().append_pages(&file, at, life).unwrap();
+            node.database.snapshot_installer().install_through_wal(&file, at, life).unwrap();
             node.unlock_write();
             node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
         } else {
-            node.database.snapshot_installer().install_pages_in_place(&file, at, life).unwrap();
+            node.database.snapshot_installer().install_into_file(&file, at, life).unwrap();
         }
         // Simulate a power loss that drops the unsynced pages.
         node.database.files().unwrap().main.set_len(4096).unwrap();

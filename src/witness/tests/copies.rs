@@ -78,12 +78,12 @@ fn process(node: NodeId, index: u64) -> Caller {
     Caller {
         node,
         process: rand::random(),
-        credit: Credibility::New,
+        credibility: Credibility::New,
         silence_max_ms: SILENCE_MAX.as_millis() as u64,
         voter: Some(W),
-        last: entry(1, index),
+        last_entry: entry(1, index),
         committed: entry(1, index),
-        seen: None,
+        last_record: None,
         receipt: Some(0),
     }
 }
@@ -114,7 +114,7 @@ fn the_floor_reaches_the_disk_in_time_however_often_it_rises() {
     let mut node = process(A, 0);
     let polls_per_write = WRITE_INTERVAL.as_secs() / POLL.as_secs();
     for index in 0..10 * polls_per_write {
-        node.last = entry(1, index);
+        node.last_entry = entry(1, index);
         node.committed = entry(1, index);
         witness.poll(&node);
         assert!(witness.disk.floor.unwrap().index + polls_per_write > index);
@@ -133,13 +133,13 @@ fn a_clone_does_not_borrow_beside_its_original() {
         assert!(!witness.borrow(&clone));
         assert_eq!(witness.poll(&clone), told);
         witness.uptime += POLL;
-        assert_eq!(witness.poll(&original), Recognition::Original);
+        assert_eq!(witness.poll(&original), Recognition::OriginalWithClone);
     }
     assert!(witness.borrow(&original));
     assert!(!witness.borrow(&clone), "the record names its node");
 
     // The clone remembers what it was told, and is in nobody's way.
-    let clone = Caller { credit: Credibility::Clone, ..clone };
+    let clone = Caller { credibility: Credibility::Clone, ..clone };
     witness.poll(&clone);
     witness.lender.hang_up(original.process);
     assert!(!witness.borrow(&clone));
@@ -178,7 +178,7 @@ fn the_process_that_works_with_the_partner_comes_first() {
     let mut witness = Bench::running();
     let clone = process(A, 5);
     witness.poll(&clone);
-    assert!(witness.borrow(&Caller { credit: Credibility::Paired, ..process(A, 5) }));
+    assert!(witness.borrow(&Caller { credibility: Credibility::Paired, ..process(A, 5) }));
     assert!(!witness.borrow(&clone));
 }
 
@@ -235,7 +235,7 @@ fn a_witness_whose_disk_went_back_learns_the_loan_before_it_lends() {
         let mut witness = Bench::started(image);
         assert!(!witness.borrow(&process(B, 5)));
         witness.uptime += POLL;
-        witness.poll(&Caller { seen: Some(loan_to_a.clone()), ..process(A, 9) });
+        witness.poll(&Caller { last_record: Some(loan_to_a.clone()), ..process(A, 9) });
         assert_eq!(witness.disk, loan_to_a);
     }
 }

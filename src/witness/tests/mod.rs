@@ -27,12 +27,12 @@ fn swap(next: WitnessRecord) -> Question {
     let caller = next.holder.map(|node| crate::Caller {
         node,
         process: node.0,
-        credit: crate::Credibility::Paired,
+        credibility: crate::Credibility::Paired,
         silence_max_ms: 0,
         voter: next.voter,
-        last: next.floor,
+        last_entry: next.floor,
         committed: None,
-        seen: None,
+        last_record: None,
         receipt: Some(0),
     });
     Question { swap: Some(next), caller, ..Question::default() }

@@ -94,7 +94,7 @@ impl World {
 
     fn actions_of_database(&self, node: usize, actions: &mut Vec<Action>) {
         let state = &self.nodes[node];
-        match state.database.gate.cluster {
+        match state.database.gate.cluster_lock {
             ClusterLock::Asking { .. } => {
                 if state.database.calling.is_some() && self.left.repeats > 0 {
                     actions.push(Action::AskLeader(node));
@@ -131,7 +131,7 @@ impl World {
 
     fn actions_of_leader(&self, node: usize, actions: &mut Vec<Action>) {
         let Some(reign) = &self.nodes[node].reign else { return };
-        let hearing = !reign.table.status().unheard.is_empty();
+        let hearing = !reign.table.status().unreported.is_empty();
         if reign.table.next_tick().is_some() && (!hearing || self.left.lost > 0) {
             actions.push(Action::Tick(node));
         }
@@ -206,7 +206,7 @@ impl World {
                 .filter(|(_, waiting)| waiting.sent < term && leader != node)
                 .map(|(id, _)| *id)
                 .collect();
-            let asking = matches!(state.database.gate.cluster, ClusterLock::Asking { .. });
+            let asking = matches!(state.database.gate.cluster_lock, ClusterLock::Asking { .. });
             let heard = leader != node || state.reign.is_some();
             if asking && heard && state.database.calling.is_none_or(|(of, _)| of < term) {
                 self.ask_leader(node);
@@ -262,17 +262,17 @@ impl World {
             | Message::Unlock { to, term, .. } => nodes[*to].raft.term <= *term,
             Message::HeldAnswer { to, term, from, ticket } => {
                 nodes[*to].reign.as_ref().is_some_and(|reign| {
-                    let unheard = || reign.table.status().unheard.contains(&id_of(*from));
+                    let unheard = || reign.table.status().unreported.contains(&id_of(*from));
                     reign.term == *term && (ticket.is_some() || unheard())
                 })
             }
             Message::Granted { to, term, ticket, call, .. } => {
                 let database = &nodes[*to].database;
                 database.calling == Some((*term, *call))
-                    && database.gate.cluster == (ClusterLock::Asking { ticket: *ticket })
+                    && database.gate.cluster_lock == (ClusterLock::Asking { ticket: *ticket })
             }
             Message::Recall { to, term, ticket } => {
-                let lock = nodes[*to].database.gate.cluster;
+                let lock = nodes[*to].database.gate.cluster_lock;
                 nodes[*to].raft.term <= *term
                     || lock == ClusterLock::Asking { ticket: *ticket }
                     || matches!(lock, ClusterLock::Held(held) if held.ticket == *ticket)

@@ -168,7 +168,7 @@ impl World {
         let Some(next) = reign.table.next_tick() else { return };
         let term = reign.term;
         reign.now = reign.now.max(next);
-        let unheard = reign.table.status().unheard;
+        let unheard = reign.table.status().unreported;
         if !unheard.is_empty() {
             self.left.lost -= 1;
             for node in unheard {

@@ -41,11 +41,11 @@ impl World {
             term: state.raft.term,
             reaches_quorum: true,
             is_closed_to_writers: false,
-            applied: state.applied() as u64,
+            log_applied_index: state.applied() as u64,
             has_uncommitted_changes: is_dirty && sees_leftovers,
-            ticket: Ticket { boot: Boot(state.boot), number: state.tickets + 1 },
+            next_ticket: Ticket { boot: Boot(state.boot), number: state.tickets + 1 },
             lock_wait: Duration::ZERO,
-            turn: Duration::ZERO,
+            turn_length: Duration::ZERO,
         };
         for effect in state.database.gate.step(&at, event) {
             self.carry_out(node, effect);
@@ -59,7 +59,7 @@ impl World {
             | Effect::Apply
             | Effect::After { .. }
             | Effect::Doomed { .. }
-            | Effect::Changed => {}
+            | Effect::WakeWaiters => {}
             Effect::SendTail | Effect::UndoTail => {
                 unreachable!("tests/pending.rs has the pending commits")
             }
@@ -76,15 +76,15 @@ impl World {
                     database.shown = database.head;
                 }
             }
-            Effect::CallLeader { ticket } => {
+            Effect::RequestClusterLock { ticket } => {
                 self.nodes[node].tickets = ticket.number;
                 self.nodes[node].database.calling = None;
             }
-            Effect::Release { ticket, term } => self.tell_release(node, term, ticket),
+            Effect::ReleaseClusterLock { ticket, term } => self.tell_release(node, term, ticket),
             Effect::WhenApplied { index } => self.nodes[node].database.awaited = Some(index),
             Effect::HideChanges => self.nodes[node].database.to_hide = true,
             Effect::RemoveChanges => self.nodes[node].database.to_remove = true,
-            Effect::Convert | Effect::Checkpoint { .. } => unreachable!("{effect:?}"),
+            Effect::SwitchToWal | Effect::Checkpoint { .. } => unreachable!("{effect:?}"),
         }
     }
 
@@ -98,10 +98,10 @@ impl World {
             let state = &mut self.nodes[node];
             let ticket = Ticket { boot: Boot(state.boot), number: 0 };
             let term = state.raft.term;
-            let index = state.database.gate.visible;
+            let index = state.database.gate.visible_index;
             let reserved_until = RESERVATION;
             let held = Held { ticket, term, index, reserved_until, recalled: false };
-            state.database.gate.cluster = ClusterLock::Held(held);
+            state.database.gate.cluster_lock = ClusterLock::Held(held);
         }
         self.lock_to_write(node);
     }
@@ -119,7 +119,8 @@ impl World {
         let base = database.head;
         database.writing = Some(Writing::on(base, counter(database.cached.unwrap_or(base))));
         state.app = App::Writing;
-        let recalled = matches!(database.gate.cluster, ClusterLock::Held(held) if held.recalled);
+        let recalled =
+            matches!(database.gate.cluster_lock, ClusterLock::Held(held) if held.recalled);
         if recalled && !database.reserved {
             self.did_wrong(Wrong::UsedARecalledLock);
         }
@@ -196,13 +197,13 @@ impl World {
 
     pub fn outcome_open(&mut self, node: usize, id: TransactionId) {
         self.tell(node, id, Told::Open);
-        self.step_gate(node, Event::OutcomeOpen);
+        self.step_gate(node, Event::FailedBeforeVerdict);
     }
 
     pub fn settled(&mut self, node: usize) {
-        self.step_gate(node, Event::Settled);
+        self.step_gate(node, Event::LateVerdict);
         if self.is(Break::OneFailureDooms) {
-            self.nodes[node].database.gate.doom_writer();
+            self.nodes[node].database.gate.doom_in_any_phase();
         }
     }
 
@@ -305,7 +306,7 @@ impl World {
         }
         let incarnation = queued.incarnation;
         let index = queued.entry.index;
-        self.step_gate(node, Event::Applied { incarnation, index });
+        self.step_gate(node, Event::TransactionApplied { incarnation, index });
     }
 
     // ---- the cluster's lock -----------------------------------------------------------------------
@@ -313,7 +314,7 @@ impl World {
     /// `Database::call_leader`.
     pub fn ask_leader(&mut self, node: usize) {
         let state = &mut self.nodes[node];
-        let ClusterLock::Asking { ticket } = state.database.gate.cluster else { return };
+        let ClusterLock::Asking { ticket } = state.database.gate.cluster_lock else { return };
         let term = state.raft.term;
         let Some(to) = state.raft.leader else { return };
         let again = state.database.calling.filter(|(asked, _)| *asked == term);
@@ -332,13 +333,13 @@ impl World {
     /// The answer to a call of `ask_leader`, if it still waits for that one.
     pub fn answered(&mut self, node: usize, term: u64, ticket: Ticket, call: u8, index: u64) {
         let database = &mut self.nodes[node].database;
-        if database.gate.cluster != (ClusterLock::Asking { ticket }) {
+        if database.gate.cluster_lock != (ClusterLock::Asking { ticket }) {
             return;
         }
         let calling = &mut database.calling;
         if calling.take_if(|calling| *calling == (term, call)).is_some() {
             database.reserved = true;
-            self.step_gate(node, Event::Granted { ticket, term, index });
+            self.step_gate(node, Event::ClusterLockGranted { ticket, term, index });
         }
     }
 
@@ -346,20 +347,20 @@ impl World {
     pub fn wish_over(&mut self, node: usize) {
         self.left.retreats -= 1;
         let database = &mut self.nodes[node].database;
-        let ClusterLock::Asking { ticket } = database.gate.cluster else { return };
+        let ClusterLock::Asking { ticket } = database.gate.cluster_lock else { return };
         database.calling = None;
-        self.step_gate_at(node, LONG, Event::NotGranted { ticket });
+        self.step_gate_at(node, LONG, Event::ClusterLockNotGranted { ticket });
     }
 
     pub fn recalled(&mut self, node: usize, term: u64, ticket: Ticket) {
-        self.step_gate(node, Event::Recalled { ticket, term });
+        self.step_gate(node, Event::ClusterLockRecalled { ticket, term });
     }
 
     /// Whether the end of the reservation would change something, because the lock has been recalled.
     pub fn is_reserved_and_recalled(&self, node: usize) -> bool {
         let database = &self.nodes[node].database;
         database.gate.hold.is_none()
-            && matches!(database.gate.cluster, ClusterLock::Held(held)
+            && matches!(database.gate.cluster_lock, ClusterLock::Held(held)
                 if held.recalled && held.is_reserved(Duration::ZERO))
     }
 
@@ -371,7 +372,7 @@ impl World {
     /// With [`Break::WaitersBeatARecall`] the reservation never ends.
     fn keep_a_recalled_lock(&mut self, node: usize) {
         if self.is(Break::WaitersBeatARecall)
-            && let ClusterLock::Held(held) = &mut self.nodes[node].database.gate.cluster
+            && let ClusterLock::Held(held) = &mut self.nodes[node].database.gate.cluster_lock
         {
             held.reserved_until = LONG;
         }

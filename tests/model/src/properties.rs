@@ -127,7 +127,7 @@ fn nothing_changes_beneath_a_hold(world: &World) -> bool {
 /// lock until the log brings another node's transaction, and their proposals are judged by their base.
 fn granted_once(world: &World) -> bool {
     let mut terms = BTreeSet::new();
-    world.nodes.iter().enumerate().all(|(at, node)| match node.database.gate.cluster {
+    world.nodes.iter().enumerate().all(|(at, node)| match node.database.gate.cluster_lock {
         ClusterLock::Held(held) => {
             let lost = world.lost.get(&(held.term, at));
             lost.is_some_and(|lost| *lost >= held.ticket) || terms.insert(held.term)

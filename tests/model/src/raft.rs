@@ -111,7 +111,7 @@ impl World {
             Some(command) => {
                 let judged = self.as_judged(node, &command);
                 let machine = Arc::make_mut(&mut self.nodes[node].machine);
-                let effect = machine.apply(id, &judged);
+                let effect = machine.apply_command(id, &judged);
                 self.command(node, id.index, &judged, effect);
             }
         }
@@ -168,7 +168,7 @@ impl World {
             let id = EntryId { term: entry.term, index: at as u64 + 1 };
             match &entry.command {
                 None => machine.skip(id),
-                Some(command) => drop(machine.apply(id, command)),
+                Some(command) => drop(machine.apply_command(id, command)),
             }
         }
         let node = &mut self.nodes[node];

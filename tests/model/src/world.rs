@@ -310,7 +310,7 @@ impl World {
         let created = commit(creator, None, Position::EMPTY, position(1, 0));
         let mut machine = State::default();
         machine.skip(EntryId { term: 1, index: 1 });
-        machine.apply(EntryId { term: 1, index: 2 }, &created);
+        machine.apply_command(EntryId { term: 1, index: 2 }, &created);
         let log = vec![
             Entry { term: 1, command: None, meant_for: 1 },
             Entry { term: 1, command: Some(Arc::new(created)), meant_for: 1 },

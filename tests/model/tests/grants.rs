@@ -10,7 +10,7 @@ use std::time::Duration;
 use litefs_py_base::applications::{ApplicationOptions, InstanceReport};
 use litefs_py_base::{Boot, EntryId, NodeId, TransactionId};
 use litefs_py_logic::cluster::applications::{
-    ApplicationChange, Decision, FenceConfirmation, Guard, Report, Scheduler,
+    ApplicationChange, Decision, FenceConfirmation, GuardInfo, Report, Scheduler,
 };
 use litefs_py_logic::cluster::{Change, State};
 use stateright::{Checker, HasDiscoveries, Model, Property};
@@ -77,13 +77,13 @@ fn id(node: usize, sequence: u64) -> TransactionId {
 
 impl World {
     fn grants(&self) -> u64 {
-        self.state.applications().get(NAME).map_or(0, |application| application.grants)
+        self.state.applications().get(NAME).map_or(0, |application| application.grant_count)
     }
 
     fn commit(&mut self, change: ApplicationChange) {
         let entry = EntryId { term: 1, index: self.state.applied().index + 1 };
         // A change that was overtaken is refused.
-        let _ = self.state.change(entry, &Change::Application(change));
+        let _ = self.state.apply_change(entry, &Change::Application(change));
         let grant = self.state.applications().get(NAME).and_then(|application| application.grant);
         self.last_epoch = grant.map_or(self.last_epoch, |grant| grant.epoch);
     }
@@ -101,11 +101,11 @@ impl World {
                 proxy_protocol: false,
                 keep_running: false,
             },
-            guard: Guard { version: None, is_preferred: node == 0 },
+            guard: GuardInfo { version: None, is_preferred: node == 0 },
             every_machine: false,
             revision: None,
             definition: None,
-            holds_clients: false,
+            can_hold_back_clients: false,
             left_behind: None,
             instance: match instance {
                 Some((epoch, _)) => InstanceReport::Running { epoch, is_ready: false },
@@ -116,8 +116,8 @@ impl World {
             is_cut_off: false,
             has_disk_fault: false,
             disk_steady_ms: 0,
-            fenced: None,
-            with: [].into(),
+            fence_confirmation: None,
+            tied_to: [].into(),
         };
         self.machines[node].answer = loop {
             match self.scheduler.handle_report(self.now, self.state.applications(), &report) {
@@ -125,9 +125,9 @@ impl World {
                 Ok(Decision::Fence) => {
                     self.machines[node].fences += 1;
                     let index = self.state.applications().get(NAME).map_or(0, |one| one.index);
-                    report.fenced = Some(FenceConfirmation {
+                    report.fence_confirmation = Some(FenceConfirmation {
                         index,
-                        first: id(node, self.machines[node].fences),
+                        first_transaction: id(node, self.machines[node].fences),
                     });
                 }
                 Ok(Decision::Renew(epoch)) => break Some((epoch, self.now)),

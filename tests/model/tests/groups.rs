@@ -5,7 +5,7 @@
 
 use litefs_py_base::{Boot, NodeId, TransactionId};
 use litefs_py_logic::group::{
-    FrameRequest, FrameVerdict, GroupProgress, WithdrawnGroup, WithdrawnProposal,
+    FrameAnswer, FrameRequest, GroupProgress, WithdrawnGroup, WithdrawnProposal,
 };
 use litefs_py_logic::sqlite::Salts;
 use stateright::{Checker, Model, Property};
@@ -121,7 +121,7 @@ impl World {
         self.withdrawn.is_some() && self.base_frame.is_some()
     }
 
-    fn verdict(&self, request: FrameRequest, frame: u32) -> FrameVerdict {
+    fn verdict(&self, request: FrameRequest, frame: u32) -> FrameAnswer {
         let pending = self.base_frame.filter(|_| !self.is_refused());
         let progress = GroupProgress {
             pending: pending.map(|base| base + 1..=self.end()),
@@ -129,7 +129,7 @@ impl World {
             is_undone: !self.is_refused(),
             visible_index: self.visible_index,
         };
-        progress.verdict(request, frame)
+        progress.answer(request, frame)
     }
 
     fn show(&mut self, pages: Pages) {
@@ -183,7 +183,7 @@ impl World {
             _ => return None,
         };
         let verdict = match (request, broken) {
-            (FrameRequest::Commit, Some(Break::CommitDoesNotWait)) => FrameVerdict::Committed,
+            (FrameRequest::Commit, Some(Break::CommitDoesNotWait)) => FrameAnswer::Proceed,
             (FrameRequest::Rollback, Some(Break::RollbackEndsBeforeTheUndo)) => {
                 self.verdict(FrameRequest::Query, frame)
             }
@@ -192,17 +192,17 @@ impl World {
         let is_indeterminate =
             self.withdrawn.is_some_and(|it| it.proposal == WithdrawnProposal::Indeterminate);
         match verdict {
-            FrameVerdict::Undecided => None,
+            FrameAnswer::Wait => None,
             _ if request == FrameRequest::Rollback => Some(Writer::RolledBack(frame)),
-            FrameVerdict::Committed => {
+            FrameAnswer::Proceed => {
                 let entries = &self.log[..self.visible_index as usize];
                 self.has_missed_its_own_row |=
                     self.withdrawn.is_some_and(|it| frame > it.base_frame)
                         && entries.len() < self.log.len();
                 Some(Writer::Acknowledged)
             }
-            FrameVerdict::Withdrawn if is_indeterminate => Some(Writer::Indeterminate),
-            FrameVerdict::Withdrawn => Some(Writer::Failed),
+            FrameAnswer::Withdrawn if is_indeterminate => Some(Writer::Indeterminate),
+            FrameAnswer::Withdrawn => Some(Writer::Failed),
         }
     }
 
@@ -212,11 +212,11 @@ impl World {
         };
         let page = usize::from(first.is_some());
         let as_of = match (self.verdict(FrameRequest::Read, self.frame_of(page, end)), broken) {
-            (FrameVerdict::Committed, _)
-            | (FrameVerdict::Undecided, Some(Break::ReadDoesNotWait))
-            | (FrameVerdict::Withdrawn, Some(Break::ReadGetsTheWithdrawnPage)) => end,
-            (FrameVerdict::Withdrawn, _) => self.withdrawn?.base_frame,
-            (FrameVerdict::Undecided, _) => return None,
+            (FrameAnswer::Proceed, _)
+            | (FrameAnswer::Wait, Some(Break::ReadDoesNotWait))
+            | (FrameAnswer::Withdrawn, Some(Break::ReadGetsTheWithdrawnPage)) => end,
+            (FrameAnswer::Withdrawn, _) => self.withdrawn?.base_frame,
+            (FrameAnswer::Wait, _) => return None,
         };
         let value = self.pages_at(as_of)[page];
         let Some(first) = first else { return Some(Reader::Reading(end, Some(value))) };
@@ -265,7 +265,7 @@ impl Model for Groups {
             }
             Action::Query(at) if world.writers[at] == Writer::Writing => {
                 let verdict = world.verdict(FrameRequest::Query, world.end());
-                if verdict == FrameVerdict::Committed || self.0 == Some(Break::QueryDoesNotWait) {
+                if verdict == FrameAnswer::Proceed || self.0 == Some(Break::QueryDoesNotWait) {
                     next.show(world.pages_at(world.end()));
                 }
             }
@@ -336,8 +336,7 @@ impl Model for Groups {
             Property::always(ROLLED_BACK, |_, world| are_in_log(world, Writer::Failed, false)),
             Property::always(NO_LOST_ROW, |_, world: &World| !world.has_seen_a_lost_row),
             Property::always(READERS_GO_ON, |_, world: &World| {
-                let waits =
-                    |frame| world.verdict(FrameRequest::Read, frame) == FrameVerdict::Undecided;
+                let waits = |frame| world.verdict(FrameRequest::Read, frame) == FrameAnswer::Wait;
                 world.withdrawn.is_none() || !(1..=world.end()).any(waits)
             }),
             Property::sometimes("two commits share a proposal", |_, world: &World| {

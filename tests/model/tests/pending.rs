@@ -136,7 +136,7 @@ impl World {
     fn take(&mut self, step: Step) {
         let base = self.state.applications().get(NAME).map_or(0, |it| it.index);
         let change = Change::Application(ApplicationChange::Step { name: NAME.into(), base, step });
-        self.state.change(self.next_entry(), &change).unwrap();
+        self.state.apply_change(self.next_entry(), &change).unwrap();
     }
 
     fn is_granted(&self) -> bool {
@@ -181,7 +181,7 @@ impl World {
                 (Command::Abandon { id: id(sequence) }, &[][..], None)
             }
         };
-        let effect = self.state.apply(self.next_entry(), &command);
+        let effect = self.state.apply_command(self.next_entry(), &command);
         if matches!(effect, Effect::Accepted { .. }) {
             self.has_late_entry |= !self.is_granted();
             for (database, _, frame) in commits {
@@ -214,8 +214,10 @@ impl World {
     /// The next daemon has the counters, the WALs and the id of the sent bundle.
     fn crash(&mut self) {
         let sent = self.sent_sequence.map_or_default(|_| self.sent_frames());
-        self.pending =
-            Pending::resume(self.pending.newest_change(), self.pending.progress().settled);
+        self.pending = Pending::resume(
+            self.pending.newest_change(),
+            self.pending.progress().changes_safe_up_to,
+        );
         for (database, frame) in &sent {
             self.pending.add_sent_commit(&name(*database), frames(*frame), Duration::ZERO);
         }
@@ -257,7 +259,7 @@ impl Model for Commits {
         };
         let tree = Commit { database: DatabaseName::tree(), ..commit(id(3), 0, 0) };
         for first in [commit(id(1), 0, 0), commit(id(2), 1, 0), tree] {
-            world.state.apply(world.next_entry(), &Command::Commit(first));
+            world.state.apply_command(world.next_entry(), &Command::Commit(first));
         }
         world.take(Step::Configure(ApplicationOptions {
             directory: NAME.into(),
@@ -349,7 +351,8 @@ impl Model for Commits {
             Property::always(NO_LOST_ACK, |model: &Self, world: &World| {
                 let progress = world.pending.progress();
                 let trusts = model.0 == Some(Break::GateTrustsAnyBundle);
-                let settled = if trusts { progress.committed } else { progress.settled };
+                let settled =
+                    if trusts { progress.commits_safe_up_to } else { progress.changes_safe_up_to };
                 world
                     .answer
                     .is_none_or(|(mark, changes)| settled < mark || world.logged.len() >= changes)

@@ -118,7 +118,7 @@ impl World {
     fn take(&mut self, step: Step) {
         let base = self.state.applications().get(DIRECTORY).map_or(0, |it| it.index);
         let change = ApplicationChange::Step { name: DIRECTORY.into(), base, step };
-        self.state.change(self.next_entry(), &Change::Application(change)).unwrap();
+        self.state.apply_change(self.next_entry(), &Change::Application(change)).unwrap();
     }
 
     fn is_granted(&self) -> bool {
@@ -158,7 +158,7 @@ impl World {
     fn append(&mut self, proposal: &Proposal) {
         let entry = self.next_entry();
         let command = self.command(proposal);
-        if !matches!(self.state.apply(entry, &command), Effect::Accepted { .. }) {
+        if !matches!(self.state.apply_command(entry, &command), Effect::Accepted { .. }) {
             return;
         }
         if self.cut_off_at.is_none() {

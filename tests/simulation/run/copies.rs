@@ -192,7 +192,7 @@ impl World {
     pub(super) fn keep_logs(&self) {
         let is_calm = !matches!(self.phase, Phase::WarmUp { .. } | Phase::Faults);
         let nodes = self.nodes().filter(|_| is_calm && self.sim.plan.has_machine_faults);
-        let bounds = Compaction { most: 64 << 20, ..self.sim.plan.compaction };
+        let bounds = Compaction { keep_bytes_max: 64 << 20, ..self.sim.plan.compaction };
         for up in nodes.filter_map(|node| self.up(node)) {
             let raft = Arc::clone(&up.raft);
             up.runtime.spawn(async move { raft.set_compaction(bounds) });

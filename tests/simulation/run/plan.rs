@@ -32,7 +32,8 @@ pub fn plan(seed: u64, chance: &mut Chance, base: &Path) -> (Plan, Work) {
     let after = *chance.pick(&[16 << 10, 64 << 10, 1 << 20]).unwrap();
     // The log has to be purged during an absence.
     let after = if machine_faults == [MachineFault::Absence] { 16 << 10 } else { after };
-    let compaction = Compaction { after, keep: after / 4, most: after * 4 };
+    let compaction =
+        Compaction { trigger_bytes: after, keep_bytes: after / 4, keep_bytes_max: after * 4 };
     let plan = Plan {
         nodes: if has_witness { 2 } else { nodes },
         has_witness,

@@ -44,7 +44,7 @@ impl World {
         }
         if is_late {
             self.tell_positions();
-            let report = self.up(survivor).and_then(|up| up.raft.witness());
+            let report = self.up(survivor).and_then(|up| up.raft.witness_report());
             let why = format!("the partner of n{survivor} may never stop: {report:?}");
             die(&format!("seed {}: {why}", self.seed), 1);
         }
@@ -66,8 +66,8 @@ impl World {
         let leader = self.leader().and_then(|leader| self.up(leader));
         let up = self.up(survivor).filter(|up| up.raft.may_vote());
         self.is_founded()
-            && leader.is_some_and(|leader| leader.raft.has_partner())
-            && up.and_then(|up| up.raft.witness()).is_some_and(|witness| {
+            && leader.is_some_and(|leader| leader.raft.is_partner_in_sync())
+            && up.and_then(|up| up.raft.witness_report()).is_some_and(|witness| {
                 witness.votes
                     && witness.problem.is_none()
                     && witness.holder.is_none_or(|holder| holder.0 == survivor as u64)

@@ -33,7 +33,7 @@ impl World {
             return net.at(late, Event::Request { from, to: ADDRESS, method: 0, request, call });
         }
         let before = self.witness.record().holder;
-        let last = question.caller.as_ref().and_then(|caller| caller.last);
+        let last = question.caller.as_ref().and_then(|caller| caller.last_entry);
         let answer = self.witness.answer(from, question);
         net.answers(ADDRESS, from, call, Ok(serde_json::to_vec(&answer).unwrap().into()));
         if answer.is_swapped {
@@ -104,7 +104,7 @@ impl World {
                     info!("the witness is removed");
                     let raft = Arc::clone(&up.raft);
                     up.runtime
-                        .spawn(async move { raft.change_registry(Change::Witness(None)).await });
+                        .spawn(async move { raft.change_registry(Change::SetWitness(None)).await });
                 }
             }
             5..=7 => {

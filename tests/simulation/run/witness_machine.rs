@@ -93,17 +93,17 @@ impl WitnessMachine {
     fn note(&mut self, from: Life, caller: &Caller, answer: &Answer) {
         let now = machine().now;
         let votes = caller.voter.is_some() && caller.voter == answer.record.voter;
-        if votes && answer.recognition.is_some_and(Recognition::is_rightful) {
+        if votes && answer.recognition.is_some_and(Recognition::may_borrow) {
             self.reported = self.reported.max(caller.committed);
         }
-        let seen = caller.seen.as_ref().map_or(0, |record| record.generation);
+        let seen = caller.last_record.as_ref().map_or(0, |record| record.generation);
         self.forgotten.take_if(|generation| seen >= *generation);
         let heard = Heard {
             node: caller.node,
             process: caller.process,
             first_request: self.heard.get(&from).map_or(now, |heard| heard.first_request),
             last_request: now,
-            is_current: votes && caller.last >= answer.record.floor,
+            is_current: votes && caller.last_entry >= answer.record.floor,
         };
         self.heard.insert(from, heard);
     }

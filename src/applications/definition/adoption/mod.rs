@@ -21,9 +21,9 @@ use std::time::Duration;
 use super::host_resources::HostResources;
 use super::observation::Observation;
 use super::original::Original;
-use super::{Capture, CodeFingerprint, Definition, Installation, Store};
+use super::{CodeFingerprint, Definition, Installation, ProjectBundle, Store};
 use litefs_py_guard::error::GuardError;
-use litefs_py_guard::health::first_in_use;
+use litefs_py_guard::health::first_accepting;
 use litefs_py_guard::mode::Mode;
 use litefs_py_guard::needs::{self, Need};
 use litefs_py_guard::parents::Parents;
@@ -56,8 +56,7 @@ pub struct AdoptionOptions {
     pub copies_images: bool,
     /// The update takes its images from the containers that the user has started, as an addition does, and not from the
     /// names in the Compose file.
-    // RENAME is_as_started -> uses_container_images
-    pub is_as_started: bool,
+    pub uses_container_images: bool,
     /// The user has given `--force`. The update may then bring older images, the recorded ports are forgotten, and the
     /// owners and modes of the directories above the places are read anew.
     pub is_forced: bool,
@@ -81,8 +80,7 @@ pub struct Adoption {
     /// The absolute paths on the mount of the previous definition's places that the new one lacks.
     pub dropped: Vec<PathBuf>,
     /// The files and images that go into the definition, if the application is a Compose project.
-    // RENAME capture -> bundle
-    pub capture: Option<Capture>,
+    pub bundle: Option<ProjectBundle>,
 }
 
 impl Adoption {
@@ -107,7 +105,7 @@ impl Adoption {
         // An update inherits which places are single files, and the user of a command.
         let previously_observed = previous.and_then(|previous| previous.observed.as_ref());
         settings
-            .choices
+            .path_choices
             .files
             .extend(previously_observed.iter().flat_map(|observed| observed.files.clone()));
         if matches!(settings.workload, Workload::Command(_)) && settings.user.is_none() {
@@ -139,7 +137,7 @@ impl Adoption {
             container_layer_bytes: 0,
             places: Vec::new(),
             dropped: Vec::new(),
-            capture: None,
+            bundle: None,
         };
 
         // Decide what has to be copied, and check that the cluster can run the result.
@@ -158,7 +156,7 @@ impl Adoption {
         }
         let mut checkable_needs = adoption.needs();
         checkable_needs.retain(|need| adoption.can_check_now(need));
-        needs::check(checkable_needs, adoption.payload.docker()).await?;
+        needs::ensure_met(checkable_needs, adoption.payload.docker()).await?;
         adoption.check_room()?;
         Ok(adoption)
     }
@@ -182,18 +180,18 @@ impl Adoption {
         let Some((project, model_and_layout)) = self.payload.planned_project() else {
             return Ok(());
         };
-        let uses_container_images = self.is_addition() || adoption_options.is_as_started;
+        let uses_container_images = self.is_addition() || adoption_options.uses_container_images;
         let containers = &self.observation.containers;
         if uses_container_images {
             // The running containers have to be what the Compose files describe.
             let (model, layout) = model_and_layout;
-            containers.check(&project.docker, model, layout).await?;
+            containers.check_matches_files(&project.docker, model, layout).await?;
         }
         let previous_project = previous.and_then(|previous| previous.project.as_ref());
-        let mut bundle = Capture::plan(
+        let mut bundle = ProjectBundle::plan(
             &project.docker,
             model_and_layout,
-            &self.settings.choices,
+            &self.settings.path_choices,
             uses_container_images.then_some(containers),
             previous_project,
             adoption_options.copies_images,
@@ -212,7 +210,7 @@ impl Adoption {
         }
         // The "frozen" files are those that the containers only read, and that are stored in the definition.
         observed.frozen.clone_from(bundle.frozen());
-        self.capture = Some(bundle);
+        self.bundle = Some(bundle);
         Ok(())
     }
 
@@ -235,7 +233,7 @@ impl Adoption {
 
     /// Fails an addition if something listens on the command's `--to` addresses. The user has to stop that first.
     async fn check_command_is_stopped(&self) -> Result<(), GuardError> {
-        match first_in_use(&self.settings.to).await {
+        match first_accepting(&self.settings.to).await {
             Some(address) if self.is_addition() => Err(GuardError::TargetInUse(address)),
             _ => Ok(()),
         }
@@ -259,24 +257,25 @@ impl Adoption {
 
     /// What each machine has to have, such as users, free ports, devices and Docker networks.
     pub fn needs(&self) -> Vec<Need> {
-        let mut needs = self.payload.needs_of_files(&self.settings);
+        let mut needs = self.payload.needs_of_compose_files(&self.settings);
         needs::merge(&mut needs, &self.observation.observed.needs);
         needs
     }
 
     /// Writes all that was derived on this machine into `definition`. [`Self::store_project`] adds a project's archives.
     pub fn fill_in(&self, definition: &mut Definition) {
-        definition.places = self.places.iter().map(|(place, _)| place.directory.clone()).collect();
+        definition.places =
+            self.places.iter().map(|(place, _)| place.path_on_mount.clone()).collect();
         let options = &mut definition.options;
         options.data = Some(self.settings.data());
         options.user.clone_from(&self.settings.user);
         // Other machines do not derive the places of units or of a command again, so `--replicate` has to name them all.
         // Those of a project follow from its Compose file.
         if self.payload.project().is_some() {
-            options.replicate.clone_from(&self.settings.choices.replicate);
+            options.replicate.clone_from(&self.settings.path_choices.replicate);
         } else {
             options.replicate =
-                self.places.iter().filter_map(|(place, _)| place.original.clone()).collect();
+                self.places.iter().filter_map(|(place, _)| place.usual_path.clone()).collect();
         }
         let mut observed = self.observation.observed.clone();
         if let Some(units) = self.payload.units() {
@@ -293,7 +292,7 @@ impl Adoption {
                 seconds(options.stop_timeout, "TimeoutStopUSec", DEACTIVATION_TIME_MAX);
         }
         definition.observed = Some(observed);
-        definition.code = Some(self.code());
+        definition.code_fingerprint = Some(self.code());
     }
 
     /// Hashes the programs and checkouts that the application runs on this machine, and that the definition does not
@@ -305,8 +304,11 @@ impl Adoption {
     /// The ports, names and paths that the application occupies on each machine. `definition` has to be
     /// [filled in](Self::fill_in) already.
     pub fn host_resources(&self, definition: &Definition) -> HostResources {
-        let project =
-            self.payload.plan.as_deref().map(|(model, _)| (&model.config, model.directory()));
+        let project = self
+            .payload
+            .compose_layout
+            .as_deref()
+            .map(|(model, _)| (&model.config, model.directory()));
         definition.host_resources_with(project)
     }
 
@@ -317,7 +319,7 @@ impl Adoption {
         definition: &mut Definition,
     ) -> Result<(), GuardError> {
         let installation = Installation::new(&self.settings.name);
-        let Some(bundle) = &self.capture else { return Ok(()) };
+        let Some(bundle) = &self.bundle else { return Ok(()) };
         bundle.write_to(store, &installation, definition)
     }
 

@@ -11,7 +11,7 @@ use std::fs::Metadata;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
-use crate::definition::Capture;
+use crate::definition::ProjectBundle;
 use crate::definition::database_copy::is_large_database;
 use crate::definition::transfer::check_unwritten;
 use litefs_py_base::report::size;
@@ -100,8 +100,8 @@ impl Adoption {
         let mut files_to_copy = HashSet::new();
         for place in &self.payload.places {
             let is_on_mount =
-                previous_places.iter().any(|previous| place.directory.starts_with(previous));
-            let path = data.join(&place.directory);
+                previous_places.iter().any(|previous| place.path_on_mount.starts_with(previous));
+            let path = data.join(&place.path_on_mount);
             if !is_on_mount && interrupted_on.is_none() && path.exists() {
                 return Err(GuardError::Input(format!(
                     "{} exists, and may be newer than {}; rename it if you want this machine's files",
@@ -111,7 +111,7 @@ impl Adoption {
             }
             let content = if is_on_mount {
                 InitialContent::OnTheMount
-            } else if let Some(source) = place.original.as_ref().filter(|path| path.exists()) {
+            } else if let Some(source) = place.usual_path.as_ref().filter(|path| path.exists()) {
                 let entries = walk(source).map_err(failed("read", source))?;
                 let file_ids: HashSet<_> =
                     entries.iter().map(|(_, metadata)| FileId::from_metadata(metadata)).collect();
@@ -137,7 +137,7 @@ impl Adoption {
         }
 
         let is_still_replicated = |previous: &PathBuf| {
-            self.payload.places.iter().any(|place| previous.starts_with(&place.directory))
+            self.payload.places.iter().any(|place| previous.starts_with(&place.path_on_mount))
         };
         self.dropped = previous_places
             .iter()
@@ -173,12 +173,12 @@ impl Adoption {
     /// Finds the files of a place that so far exists only in the writable layer of a container. Returns `None` unless
     /// the user has named that path inside the container with `--replicate`.
     pub(super) fn files_in_container(&self, place: &Place) -> Option<FilesInContainer<'_>> {
-        let (_, layout) = self.payload.plan.as_deref()?;
+        let (_, layout) = self.payload.compose_layout.as_deref()?;
         let volume =
-            layout.moved.iter().find(|volume| volume.place.directory == place.directory)?;
+            layout.moved.iter().find(|volume| volume.place.path_on_mount == place.path_on_mount)?;
         let in_container = volume.container_path()?;
         let (container, size) = self.observation.layers.container_with(&in_container)?;
-        if !self.settings.choices.in_containers.contains(&in_container) {
+        if !self.settings.path_choices.in_containers.contains(&in_container) {
             return None;
         }
         Some(FilesInContainer { container, directory: in_container.path, size })
@@ -190,11 +190,11 @@ impl Adoption {
     /// its guard has found files. The update replaces the containers, and may start them on another machine. So the user
     /// has to decide about each path, with `--replicate` or `--local`.
     pub fn check_decided(&self, active: &str, left_behind: &[String]) -> Result<(), GuardError> {
-        let choices = &self.settings.choices;
+        let choices = &self.settings.path_choices;
         let in_containers = choices.in_containers.iter().map(|chosen| chosen.path.as_path());
         let replicated: Vec<_> =
             self.payload.usual_paths_outside_docker().chain(in_containers).collect();
-        let paths_given_to_local = &self.payload.accepted;
+        let paths_given_to_local = &self.payload.local_paths;
         let is_local =
             |path: &PathBuf| paths_given_to_local.iter().any(|local| path.starts_with(local));
         // `--replicate` saves the files only if this command runs on the machine that has them.
@@ -225,7 +225,8 @@ impl Adoption {
 
     /// The number and the size of all files that go to the mount, including the images.
     pub fn size_to_copy(&self) -> TreeSize {
-        let images = self.capture.iter().flat_map(Capture::images).filter_map(|(_, bytes)| bytes);
+        let images =
+            self.bundle.iter().flat_map(ProjectBundle::images).filter_map(|(_, bytes)| bytes);
         let mut all = TreeSize { files: 0, bytes: images.sum() };
         for (_, content) in &self.places {
             if let InitialContent::Copy(size) = content {

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::definition::{Capture, Installation};
+use crate::definition::{Installation, ProjectBundle};
 use litefs_py_guard::holding;
 use litefs_py_guard::places::Place;
 use litefs_py_guard::usual_paths::UsualPaths;
@@ -38,8 +38,8 @@ impl Adoption {
 
     /// The paths that are not replicated, so that each machine has its own.
     fn local_paths(&self) -> BTreeSet<PathBuf> {
-        if let Some((_, layout)) = self.payload.plan.as_deref()
-            && let Some(bundle) = &self.capture
+        if let Some((_, layout)) = self.payload.compose_layout.as_deref()
+            && let Some(bundle) = &self.bundle
         {
             // A project's unreplicated volumes, apart from those whose files are stored in the definition.
             return layout
@@ -50,7 +50,13 @@ impl Adoption {
                 .collect();
         }
         // What the user has given to `--local`, and what the inspection has added, such as caches.
-        self.settings.choices.local.iter().chain(&self.observation.local_paths).cloned().collect()
+        self.settings
+            .path_choices
+            .local
+            .iter()
+            .chain(&self.observation.local_paths)
+            .cloned()
+            .collect()
     }
 
     /// Lists [`Self::local_paths`] for the user, together with what stays in the containers' writable layers.
@@ -84,11 +90,11 @@ impl Adoption {
         let usual_paths = UsualPaths::load(Installation::new(&self.settings.name).directory()).ok();
         let describe = |(place, content): &(Place, InitialContent)| {
             let InitialContent::Copy(size) = content else { return None };
-            let source = place.original.as_ref()?;
+            let source = place.usual_path.as_ref()?;
             let location = match usual_paths.as_ref().and_then(|paths| paths.aside(place)) {
                 Some(renamed) => renamed.display().to_string(),
                 None if size.bytes == 0 => return None,
-                None if place.has_usual_path() => {
+                None if place.has_path_or_volume_name() => {
                     format!("beneath the mounts at {}", source.display())
                 }
                 // An anonymous Docker volume stays where it is.
@@ -105,17 +111,21 @@ impl Adoption {
 
     /// The remarks for the user that planning has collected.
     pub fn notes(&self) -> impl Iterator<Item = &String> {
-        let of_project =
-            self.payload.plan.as_deref().into_iter().flat_map(|(_, layout)| &layout.notes);
+        let of_project = self
+            .payload
+            .compose_layout
+            .as_deref()
+            .into_iter()
+            .flat_map(|(_, layout)| &layout.notes);
         of_project
-            .chain(self.capture.iter().flat_map(Capture::notes))
+            .chain(self.bundle.iter().flat_map(ProjectBundle::notes))
             .chain(&self.observation.notes)
     }
 
     /// Whether the application can run other code although its definition stays the same. A command or a service always
     /// can. A project can if it binds a directory, replicated or local, whose files are not stored in the definition.
     pub fn has_outside_code(&self) -> bool {
-        let Some((_, layout)) = self.payload.plan.as_deref() else { return true };
+        let Some((_, layout)) = self.payload.compose_layout.as_deref() else { return true };
         layout.moved.iter().any(|volume| volume.entry.bind_source().is_some())
             || self.local_paths().iter().any(|path| path.is_absolute() && path.is_dir())
     }

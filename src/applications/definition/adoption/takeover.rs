@@ -47,7 +47,11 @@ impl Adoption {
             revision,
             restart: self.original.as_ref().map_or(RestartPlan::Nothing, Original::restart_plan),
             is_new_directory: !data.exists(),
-            copies: self.places_to_copy().iter().map(|place| data.join(&place.directory)).collect(),
+            copies: self
+                .places_to_copy()
+                .iter()
+                .map(|place| data.join(&place.path_on_mount))
+                .collect(),
             data,
         }
     }
@@ -120,8 +124,8 @@ impl Adoption {
         for (place, _) in
             self.places.iter().filter(|(_, content)| *content == InitialContent::Empty)
         {
-            if let Some(source) = place.original.as_ref().filter(|path| path.exists()) {
-                copy_all(&place.label, source, &data.join(&place.directory), progress)?;
+            if let Some(source) = place.usual_path.as_ref().filter(|path| path.exists()) {
+                copy_all(&place.label, source, &data.join(&place.path_on_mount), progress)?;
             }
         }
         for place in self.places_to_copy() {
@@ -136,10 +140,10 @@ impl Adoption {
         else {
             return Ok(());
         };
-        if place.original.is_some() {
+        if place.usual_path.is_some() {
             return Ok(());
         }
-        let target = self.settings.data().join(&place.directory);
+        let target = self.settings.data().join(&place.path_on_mount);
         let scratch = Installation::new(&self.settings.name).scratch_directory();
         let copy = || {
             // The files are read from a copy of the container. An addition has made that copy at the stop, and an update
@@ -159,8 +163,7 @@ impl Adoption {
     }
 
     /// Describes the first difference between the guarded application that runs here and the original, if there is one.
-    // RENAME first_change -> first_difference
-    pub async fn first_change(&self) -> Result<Option<String>, GuardError> {
+    pub async fn first_difference(&self) -> Result<Option<String>, GuardError> {
         let Some(original) = &self.original else { return Ok(None) };
         let observation = &self.observation;
         original

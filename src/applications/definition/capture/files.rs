@@ -64,8 +64,11 @@ impl ProjectFiles {
         };
         let (machine_local, frozen): (Vec<_>, Vec<_>) =
             unreplicated.partition(|path| choices.is_local(path) || is_special(path));
-        let replicated =
-            layout.places().iter().filter_map(|place| relative(place.original.as_ref()?)).collect();
+        let replicated = layout
+            .places()
+            .iter()
+            .filter_map(|place| relative(place.usual_path.as_ref()?))
+            .collect();
         let mut files = Self {
             archived: BTreeSet::new(),
             frozen: frozen

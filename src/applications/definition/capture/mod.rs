@@ -34,8 +34,7 @@ use litefs_py_guard::paths::guard_directory;
 use litefs_py_guard::places::Choices;
 
 /// The files and images of a Compose project that will go into a definition. Planning it changes nothing.
-// RENAME Capture -> ProjectBundle
-pub struct Capture {
+pub struct ProjectBundle {
     model: Model,
     /// The options of `docker compose` (files, profiles, project name) with which later updates read the project.
     stored_invocation: Invocation,
@@ -44,7 +43,7 @@ pub struct Capture {
     images: BTreeMap<String, ChosenImage>,
 }
 
-impl Capture {
+impl ProjectBundle {
     /// Chooses the files and the images of a project.
     ///
     /// `layout` says which volumes are replicated, and `choices` has the user's `--local` and `--replicate`. The images
@@ -91,8 +90,7 @@ impl Capture {
     }
 
     /// The options of `docker compose` with which the project was read. They list all its Compose files.
-    // RENAME invocation -> resolved_invocation
-    pub fn invocation(&self) -> &Invocation {
+    pub fn resolved_invocation(&self) -> &Invocation {
         &self.model.invocation
     }
 

@@ -22,7 +22,7 @@ use litefs_py_guard::compose::Docker;
 use litefs_py_guard::compose::config::Config;
 use litefs_py_guard::compose::images::Image;
 use litefs_py_guard::error::GuardError;
-use litefs_py_guard::isolation::{InnerPort, Origin, Outbound, units};
+use litefs_py_guard::isolation::{CloneSpec, InnerPort, Outbound, units};
 use litefs_py_guard::needs::Need;
 use litefs_py_guard::options::{Endpoint, Options};
 
@@ -70,17 +70,13 @@ pub struct Cloning {
 /// The names and the directories of the original and of its clone.
 pub struct ClonePair<'a> {
     /// The original's name.
-    // RENAME original -> original_name
-    pub original: &'a str,
+    pub original_name: &'a str,
     /// The original's directory, relative to the mount.
-    // RENAME directory -> original_directory
-    pub directory: &'a Path,
+    pub original_directory: &'a Path,
     /// The clone's name.
-    // RENAME name -> clone_name
-    pub name: &'a str,
+    pub clone_name: &'a str,
     /// The absolute path of the clone's directory on the mount.
-    // RENAME data -> clone_directory
-    pub data: PathBuf,
+    pub clone_directory: PathBuf,
 }
 
 fn usage<T>(why: String) -> Result<T, GuardError> {
@@ -152,7 +148,7 @@ impl Cloning {
         let mut definition = original.clone();
         node.clone_into(&mut definition.node);
         definition.options = Options {
-            data: Some(pair.data.clone()),
+            data: Some(pair.clone_directory.clone()),
             listen: clone_options.listen.clone(),
             proxy_protocol: original.options.proxy_protocol && !ports.on_machine.is_empty(),
             to: ports.on_machine.into_iter().map(Endpoint::from_port).collect(),
@@ -168,24 +164,24 @@ impl Cloning {
         observed.needs.retain(|need| {
             !matches!(need, Need::FreePort(_) | Need::Network { .. } | Need::Interface(_))
         });
-        let mut origin = Origin {
-            name: pair.original.to_owned(),
-            directory: pair.directory.to_owned(),
+        let mut origin = CloneSpec {
+            name: pair.original_name.to_owned(),
+            directory: pair.original_directory.to_owned(),
             units: Vec::new(),
             ports: ports.inner,
             outbound: clone_options.outbound(),
         };
-        let installation = Installation::new(pair.name);
+        let installation = Installation::new(pair.clone_name);
         let mut cloning = Self { definition, notes: Vec::new(), installation, images: Vec::new() };
         if let Some(config) = config {
             cloning.plan_project(config, pair, clone_options).await?;
         } else {
             cloning.drop_local_paths();
-            origin.units = cloning.rename_units(pair.name)?;
+            origin.units = cloning.rename_units(pair.clone_name)?;
         }
         cloning.definition.origin = Some(origin);
         // `given` normally has the options as the user typed them. The original's would be wrong here.
-        cloning.definition.given = cloning.definition.options.clone();
+        cloning.definition.given_options = cloning.definition.options.clone();
         Ok(cloning)
     }
 
@@ -231,11 +227,11 @@ impl Cloning {
         else {
             return Ok(());
         };
-        let original_directory = Installation::new(pair.original).project_directory();
+        let original_directory = Installation::new(pair.original_name).project_directory();
         let clone_directory = self.installation.project_directory();
         let cloner = ProjectCloner {
             // Compose allows neither capitals nor dots.
-            name: &pair.name.to_lowercase().replace('.', "-"),
+            name: &pair.clone_name.to_lowercase().replace('.', "-"),
             original_directory: &original_directory,
             clone_directory: &clone_directory,
             replicated_on_mount: places,

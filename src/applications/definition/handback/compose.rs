@@ -50,17 +50,17 @@ impl Handback {
 
     /// The path of a place's copy.
     fn target_of(&self, place: &Place) -> PathBuf {
-        match place.directory.strip_prefix(PROJECT_DIRECTORY) {
+        match place.path_on_mount.strip_prefix(PROJECT_DIRECTORY) {
             // Unlike `Path::join`, this adds no trailing slash if `relative` is empty.
             Ok(relative) => join(&self.destination, relative),
-            Err(_) => self.destination.join(VOLUMES_DIRECTORY).join(&place.directory),
+            Err(_) => self.destination.join(VOLUMES_DIRECTORY).join(&place.path_on_mount),
         }
     }
 
     fn copy_volumes(&self, progress: Progress<'_>) -> Result<(), GuardError> {
         for place in &self.payload.places {
             let target = self.target_of(place);
-            let source = self.settings.data().join(&place.directory);
+            let source = self.settings.data().join(&place.path_on_mount);
             if source.exists() {
                 // Empty the target. If the whole project directory is replicated, it has the files that were just
                 // unpacked.
@@ -68,7 +68,7 @@ impl Handback {
                 for entry in entries.filter(|entry| entry.file_name() != MARKER) {
                     remove_all(&entry.path()).map_err(failed("remove", &entry.path()))?;
                 }
-                copy_all(&place.directory.to_string_lossy(), &source, &target, progress)?;
+                copy_all(&place.path_on_mount.to_string_lossy(), &source, &target, progress)?;
             } else {
                 fs::create_dir_all(&target).map_err(failed("create", &target))?;
             }

@@ -45,7 +45,7 @@ impl Handback {
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         let payload = Payload::resolve(&settings).await?;
-        let mut usual_paths = payload.places.iter().filter_map(|place| place.original.as_ref());
+        let mut usual_paths = payload.places.iter().filter_map(|place| place.usual_path.as_ref());
         let is_clone = settings.mode.origin().is_some();
         if is_clone {
             let why = format!(
@@ -72,7 +72,7 @@ impl Handback {
     /// The places whose usual paths get the present data, each with that path. A Compose project has none.
     pub fn replaced(&self) -> impl Iterator<Item = (&Place, &PathBuf)> {
         let places = if self.payload.project().is_none() { &self.payload.places[..] } else { &[] };
-        places.iter().filter_map(|place| Some((place, place.original.as_ref()?)))
+        places.iter().filter_map(|place| Some((place, place.usual_path.as_ref()?)))
     }
 
     /// Makes the copy. Returns the shell command that starts the plain installation, or `None` if the application is a
@@ -86,7 +86,7 @@ impl Handback {
         let destination = &self.destination;
         let cannot_write = failed("write to", destination);
         prepare_destination(destination).map_err(&cannot_write)?;
-        let command = match (&definition.project, self.payload.plan.as_deref()) {
+        let command = match (&definition.project, self.payload.compose_layout.as_deref()) {
             (Some(project), Some((model, layout))) => {
                 Some(self.copy_project(project, model, layout, store, progress)?)
             }
@@ -106,12 +106,12 @@ impl Handback {
         }
         copy_all(&self.settings.name, &data, &self.destination, progress)?;
         // Unmount what the cluster has mounted at the usual paths. Outdated files that it has renamed are not put back.
-        if let Some(installation) = &self.payload.installation {
+        if let Some(installation) = &self.payload.takeover_directory {
             usual_paths::give_back(installation, OwnFiles::LeaveAside)?;
         }
         for (place, usual_path) in self.replaced() {
             free_usual_path(usual_path)?;
-            let copy = self.destination.join(&place.directory);
+            let copy = self.destination.join(&place.path_on_mount);
             if copy.exists() {
                 copy_all(&place.label, &copy, usual_path, progress)?;
                 // Without recorded owners, the files go to the units' user. The call takes where the files are, and

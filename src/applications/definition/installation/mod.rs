@@ -30,7 +30,9 @@ use litefs_py_guard::compose::Project;
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::isolation;
 use litefs_py_guard::paths::guard_directory;
-use litefs_py_guard::systemd::{Unit, Units, quoted, systemctl, word, write_unit_file};
+use litefs_py_guard::systemd::{
+    Unit, Units, quote_unit_argument, quote_unit_setting, systemctl, write_unit_file,
+};
 use litefs_py_guard::tree::remove_tree;
 use litefs_py_guard::usual_paths::{self, OwnFiles, UsualPaths};
 
@@ -218,11 +220,11 @@ impl Installation {
     /// Writes the guard's systemd unit, and starts it without waiting. `config` is the node's configuration file.
     pub fn start_guard(&self, program: &Path, config: &Path) -> Result<(), GuardError> {
         let name = &self.name;
-        let program = quoted(program);
-        let config = quoted(config);
+        let program = quote_unit_argument(program);
+        let config = quote_unit_argument(config);
         // The guard gets this process's `PATH`. `quoted` and `word` escape a value for a unit file.
         let search_path = std::env::var("PATH").unwrap_or_default();
-        let environment = word(format!("PATH={search_path}").as_ref());
+        let environment = quote_unit_setting(format!("PATH={search_path}").as_ref());
         let text = format!(
             "[Unit]\nDescription=The guard of {name}\nRequires={SERVICE}\n\
              After={SERVICE} litefs-py.target docker.service\nStartLimitIntervalSec=0\n\n\
@@ -234,7 +236,7 @@ impl Installation {
         let start = || {
             write_unit_file(&self.unit_file(), &text)?;
             // This runs `daemon-reload`, unless systemd has the present version of the file.
-            Unit(self.unit()).load(&self.unit())?;
+            Unit(self.unit()).reload_unless_loaded(&self.unit())?;
             systemctl(&["start", "--no-block", "--", &self.unit()]).map(drop)
         };
         start().map_err(GuardError::system("start the guard"))

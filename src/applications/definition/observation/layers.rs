@@ -114,8 +114,9 @@ impl ContainerLayers {
             // The time at which the container became ready is not known, so its start is counted from Docker's start.
             let ready_time = None;
             let is_written_at_start = |file: &&ChangedFile| {
-                layer.is_of_last_start(file, ready_time)
-                    || (file.path.starts_with("/etc") && layer.is_of_first_start(file))
+                layer.is_reproducible_from_last_start(file, ready_time)
+                    || (file.path.starts_with("/etc")
+                        && layer.is_reproducible_from_first_start(file))
             };
             let (written_at_start, data): (Vec<_>, Vec<_>) =
                 files.iter().filter(|file| file.matters(decided)).partition(is_written_at_start);

@@ -18,7 +18,7 @@ use litefs_py_guard::error::GuardError;
 use litefs_py_guard::gaps::is_database;
 use litefs_py_guard::observation::{Process, is_interpreter, list, mapped_code, path_in};
 use litefs_py_guard::payload::Payload;
-use litefs_py_guard::places::{belongs_to_the_machine, refuse_undecided};
+use litefs_py_guard::places::{is_machine_specific, refuse_undecided};
 use litefs_py_guard::programs;
 use litefs_py_guard::settings::{Settings, Workload};
 use litefs_py_guard::survey::{Survey, outermost};
@@ -29,10 +29,10 @@ use litefs_py_guard::systemd::software::packages_of;
 /// or if there is no data yet.
 pub(super) fn owner_of_data(settings: &Settings) -> Result<Option<String>, GuardError> {
     let data_directory = [settings.data()];
-    let tops = if settings.choices.replicate.is_empty() {
+    let tops = if settings.path_choices.replicate.is_empty() {
         &data_directory[..]
     } else {
-        &settings.choices.replicate
+        &settings.path_choices.replicate
     };
     let owners: BTreeSet<_> =
         tops.iter().filter_map(|top| Some(top.metadata().ok()?.uid())).collect();
@@ -69,7 +69,7 @@ impl Observation {
 
         // The guard *watches* undecided directories that are still empty, and reports files that appear there. Those
         // about which the user has decided by now need no watching any more.
-        let choices = &settings.choices;
+        let choices = &settings.path_choices;
         self.observed
             .watched
             .retain(|path| !choices.is_local(path) && !choices.is_replicated(path));
@@ -102,7 +102,7 @@ impl Observation {
     /// Searches the machine for further directories of the application, and returns those with data. It records the
     /// caches as local, and the empty ones as watched.
     fn search_machine(&mut self, settings: &Settings, payload: &Payload) -> Vec<PathBuf> {
-        let choices = &settings.choices;
+        let choices = &settings.path_choices;
         let units = payload.units();
         let users = units.map_or_else(|| Vec::from_iter(payload.user.clone()), Units::users);
         let caches = units.map_or_default(Units::caches);
@@ -156,7 +156,7 @@ impl Observation {
             // `belongs_to_the_machine` holds for devices, temporary files, logs and caches.
             let is_data = path.starts_with(&settings.mount)
                 || payload.usual_paths_outside_docker().any(|place| path.starts_with(place))
-                || belongs_to_the_machine(path);
+                || is_machine_specific(path);
             !is_data
                 && !path.starts_with("/etc")
                 && path.canonicalize().is_ok_and(|real| packages_of(&[real]).is_empty())
@@ -179,7 +179,7 @@ impl Observation {
             }
         }
 
-        self.observed.programs = programs::read(&paths);
+        self.observed.programs = programs::hash_all(&paths);
         if let Some(first) = paths.first() {
             self.notes.push(format!(
                 "no package owns {}, so a machine is a standby only while it has the same file",

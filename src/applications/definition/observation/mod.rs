@@ -80,7 +80,7 @@ impl Observation {
     ) -> Result<Self, GuardError> {
         let mut observation = Self {
             observed: previous.cloned().unwrap_or_default(),
-            replicated_by_user: settings.choices.replicate.clone(),
+            replicated_by_user: settings.path_choices.replicate.clone(),
             is_addition,
             ..Self::default()
         };
@@ -96,12 +96,12 @@ impl Observation {
                 let derives_places = *is_derived;
                 if derives_places && (is_addition || !observation.pids.is_empty()) {
                     let proposed = service::evidence(units, &observation.processes)
-                        .propose(&settings.choices, &settings.mount);
-                    settings.choices.replicate.extend(proposed);
+                        .propose(&settings.path_choices, &settings.mount);
+                    settings.path_choices.replicate.extend(proposed);
                 }
             }
             Workload::Compose { invocation, .. } => {
-                observation.find_containers(invocation, &mut settings.choices).await?;
+                observation.find_containers(invocation, &mut settings.path_choices).await?;
             }
         }
         Ok(observation)
@@ -115,7 +115,7 @@ impl Observation {
     ) -> Result<(), GuardError> {
         // A place's `original` is the path at which the application expects it.
         let single_files = payload.places.iter().filter(|place| place.is_file);
-        self.observed.files = single_files.filter_map(|place| place.original.clone()).collect();
+        self.observed.files = single_files.filter_map(|place| place.usual_path.clone()).collect();
         if let Some(units) = payload.units() {
             self.observe_units(units, settings, &payload.places);
         }
@@ -142,9 +142,9 @@ impl Observation {
 
     /// Warns if this machine cannot confine the application, or cannot report the writes that it refuses.
     fn note_limits_of_confinement(&mut self, settings: &Settings, payload: &Payload) {
-        self.notes.extend(payload.confinement.gap());
+        self.notes.extend(payload.confinement.warning_if_unconfined());
         let is_dev_cluster = settings.shares_machine;
-        if let Some(note) = payload.confinement.note()
+        if let Some(note) = payload.confinement.note_if_refusals_unreported()
             && !is_dev_cluster
         {
             self.notes.push(note);

@@ -58,8 +58,8 @@ impl Observation {
         payload: &Payload,
     ) -> Result<(), GuardError> {
         // The paths inside containers that the user has given to `--replicate`, and to `--local`.
-        let replicated = &settings.choices.in_containers;
-        let local = &payload.accepted;
+        let replicated = &settings.path_choices.in_containers;
+        let local = &payload.local_paths;
         self.observed.in_containers.clone_from(replicated);
         self.notes.extend(replicated.iter().map(|directory| {
             format!(
@@ -114,7 +114,7 @@ impl Observation {
             // Docker gives each new container a random host name, which an application may store in its data. So the
             // name is fixed: to the recorded one, or else the present container's, or else 12 hexadecimal digits like
             // Docker's.
-            if service.keeps_hostname() {
+            if service.should_pin_hostname() {
                 let present = container.map(|container| container.config.hostname.clone());
                 let made_up = || {
                     let hash =
@@ -161,7 +161,7 @@ impl Observation {
                 // The guard will mount the replicated data over the place's path. A container that binds a directory
                 // above that path sees such a later mount only with shared or slave propagation.
                 let binds_parent =
-                    place.original.as_ref().is_some_and(|path| path.starts_with(&mount.source));
+                    place.usual_path.as_ref().is_some_and(|path| path.starts_with(&mount.source));
                 if is_mount_of_place(mount, place) {
                     self.notes.push(format!(
                         "the container {name} uses {}, and is restarted to see the live data",

@@ -16,16 +16,16 @@ use litefs_py_guard::needs::Need;
 use litefs_py_guard::observation::{
     Observed, Process, is_interpreter, list, listening_ports, numbers_in,
 };
-use litefs_py_guard::places::{Place, belongs_to_the_machine};
+use litefs_py_guard::places::{Place, is_machine_specific};
 use litefs_py_guard::settings::Settings;
 use litefs_py_guard::systemd::software::{packages_of, settings_files};
-use litefs_py_guard::systemd::{DropIn, Evidence, Units};
+use litefs_py_guard::systemd::{DropInPersistence, Evidence, Units};
 
 impl Observation {
     /// Checks `units`, adds those that belong to them, such as their sockets and timers, and finds their processes.
     pub(super) fn find_units(&mut self, units: &mut Units) -> Result<(), GuardError> {
         // Each unit has to exist, and to accept a drop-in that survives a reboot.
-        units.all().try_for_each(|unit| unit.check(DropIn::Lasting))?;
+        units.all().try_for_each(|unit| unit.check(DropInPersistence::Lasting))?;
         *units = units.with_members().map_err(|error| units.main.failure(error.to_string()))?;
         self.pids = units.processes();
         self.processes = self.pids.iter().filter_map(|pid| Process::from_pid(*pid)).collect();
@@ -36,7 +36,8 @@ impl Observation {
     /// the places.
     pub(super) fn observe_units(&mut self, units: &Units, settings: &Settings, places: &[Place]) {
         let evidence = evidence(units, &self.processes);
-        let data_paths: Vec<_> = places.iter().filter_map(|place| place.original.clone()).collect();
+        let data_paths: Vec<_> =
+            places.iter().filter_map(|place| place.usual_path.clone()).collect();
         let is_replicated = |path: &Path| {
             path.starts_with(&settings.mount) || data_paths.iter().any(|top| path.starts_with(top))
         };
@@ -51,10 +52,10 @@ impl Observation {
 
         // The "roots" are the paths in `/etc` that seem to be the service's configuration. Replicated and local paths
         // are left out.
-        observed.settings_roots.extend(evidence.settings_roots(&data_paths));
+        observed.settings_roots.extend(evidence.configuration_paths(&data_paths));
         observed.settings_files = settings_files(
             &observed.settings_roots,
-            &[&data_paths[..], &settings.choices.local].concat(),
+            &[&data_paths[..], &settings.path_choices.local].concat(),
         );
 
         if !self.pids.is_empty() {
@@ -174,7 +175,7 @@ fn possible_fixed_ports(pids: &[u32], settings: &Settings, observed: &Observed) 
 fn local_path_for(file: &Path) -> PathBuf {
     match file.parent() {
         // The root counts as a component, so `/var/log` has three.
-        Some(parent) if belongs_to_the_machine(parent) && parent.iter().count() > 3 => {
+        Some(parent) if is_machine_specific(parent) && parent.iter().count() > 3 => {
             parent.to_owned()
         }
         _ => file.to_owned(),

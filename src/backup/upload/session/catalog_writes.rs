@@ -25,8 +25,7 @@ impl UploadSession {
     ///
     /// 1. The entry of the Raft log up to which a restore now finds everything.
     /// 2. Since when the target has lacked something, or `None` if it lacks nothing.
-    // RENAME commit -> write_catalog_and_moments
-    pub fn commit(&mut self) -> Result<(u64, Option<Instant>), BackupError> {
+    pub fn write_catalog_and_moments(&mut self) -> Result<(u64, Option<Instant>), BackupError> {
         let now_ms = self.context.cluster.now_ms();
         // The catalog comes first, because the moments refer to its lines.
         let is_claim_checked = self.write_or_check_catalog(now_ms)?;
@@ -96,8 +95,7 @@ impl UploadSession {
     }
 
     /// Keeps the current moment under a name, or forgets a name, and writes the catalog.
-    // RENAME change_name -> keep_or_forget
-    pub fn change_name(&mut self, naming: &Naming) -> Result<(), BackupError> {
+    pub fn keep_or_forget(&mut self, naming: &Naming) -> Result<(), BackupError> {
         match naming {
             Naming::Keep(name) => {
                 let moment = self
@@ -114,7 +112,7 @@ impl UploadSession {
             Naming::Forget(name) => self.retention.forget(&mut self.catalog, name.as_str())?,
         }
         self.must_write_catalog = true;
-        self.commit().map(drop)
+        self.write_catalog_and_moments().map(drop)
     }
 
     /// Records a test restore (a *drill*) that `node` began when the target had the log entry `index`. The databases and
@@ -144,8 +142,8 @@ impl UploadSession {
         if let Some(cursor) = findings.cursor {
             self.catalog.summary.drill_cursor = cursor;
         }
-        if findings.failure.is_none() && findings.is_of_all {
-            self.catalog.summary.proven_ms = Some(ended_ms);
+        if findings.failure.is_none() && findings.covers_all_databases {
+            self.catalog.summary.last_good_drill_ms = Some(ended_ms);
         }
         self.catalog.summary.drill =
             Some(DrillResult { ended_ms, index, node, failure: findings.failure });

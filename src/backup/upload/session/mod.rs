@@ -175,7 +175,7 @@ impl UploadSession {
     pub fn take_moment(&mut self, settings: &BackupSettings) -> Option<Pause> {
         let extends_lines = self.queue.iter().any(|name| self.writers.contains_key(name));
         // A pause also waits until the tree has all changes of files that are in the Raft log.
-        let needs_pause = extends_lines || self.wanted.lacks_records;
+        let needs_pause = extends_lines || self.wanted.tree_is_behind_log;
         let pause = needs_pause.then(|| self.context.cluster.pause());
         let now_ms = self.context.cluster.now_ms();
         // Commits may have come in since `plan`, so the positions are read again, within the pause. Without a pause, an
@@ -190,7 +190,7 @@ impl UploadSession {
             index: self.wanted.index,
             positions: wanted.iter().map(|(name, state)| (name.clone(), state.position)).collect(),
             // If the tree still lacks changes, the moment must not be used to restore files.
-            missing: self.wanted.lacks_records.then(DatabaseName::tree).into_iter().collect(),
+            missing: self.wanted.tree_is_behind_log.then(DatabaseName::tree).into_iter().collect(),
             exclude: settings.exclude.clone(),
             // `PendingMoments` fills in these links to the moment before.
             previous: None,
@@ -207,8 +207,8 @@ impl UploadSession {
         let mut closing = Vec::new();
         for (name, line) in self.catalog.live() {
             let is_gone = !self.wanted.databases.contains_key(name);
-            let needs_new_line =
-                line.is_open && (line.is_damaged || now_ms - line.whole_ms >= FULL_COPY_PERIOD_MS);
+            let needs_new_line = line.is_open
+                && (line.is_damaged || now_ms - line.full_copy_ms >= FULL_COPY_PERIOD_MS);
             if (is_gone || needs_new_line) && !self.is_uploading(name) {
                 closing.push((name.clone(), is_gone));
             }
@@ -232,7 +232,7 @@ impl UploadSession {
     fn expire(&mut self, horizon_ms: i64) {
         self.removals.expire_moments(horizon_ms, self.moments.last_ms());
         let all = self.catalog.databases().iter();
-        let expired = all.filter(|(_, history)| history.has_expired(horizon_ms));
+        let expired = all.filter(|(_, history)| history.has_expired_line(horizon_ms));
         for name in expired.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
             self.catalog.change(&name).expire(horizon_ms);
             self.catalog.summary.horizon_ms = self.catalog.summary.horizon_ms.max(horizon_ms);

@@ -155,7 +155,7 @@ impl UploadSession {
         let previous_line = self
             .catalog
             .live_line(&database)
-            .filter(|line| !line.is_damaged && now_ms - line.whole_ms < FULL_COPY_PERIOD_MS)
+            .filter(|line| !line.is_damaged && now_ms - line.full_copy_ms < FULL_COPY_PERIOD_MS)
             .cloned();
         let writer = self.writers.remove(&database);
         let latest_catalog_ms = self.catalog.summary.time_ms;

@@ -37,8 +37,7 @@ use super::{APPLICATIONS_MAX, ApplicationOptions, TEXT_BYTES_MAX, check_guard, i
 
 /// How many entries each list of texts in a report may have: [`GuardReport::gaps`], [`GuardFindings::notes`] and
 /// [`GuardFindings::left_behind`].
-// RENAME GAPS_MAX -> REPORTED_TEXTS_MAX
-pub const GAPS_MAX: usize = 4;
+pub const REPORTED_TEXTS_MAX: usize = 4;
 
 /// What a guard tells its node twice a second.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -111,7 +110,7 @@ impl GuardReport {
         let longest_list = self.gaps.len().max(notes.len()).max(left_behind.len());
         let texts = self.gaps.iter().chain(&self.obstacle).chain(trouble).chain(definition);
         let mut texts = texts.chain(notes).chain(left_behind);
-        if longest_list > GAPS_MAX
+        if longest_list > REPORTED_TEXTS_MAX
             || texts.any(|text| text.len() > TEXT_BYTES_MAX || text.contains(char::is_control))
         {
             return Err("there are at most 4 gaps; a gap or an obstacle is one line of 256 bytes");

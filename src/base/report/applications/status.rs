@@ -155,8 +155,7 @@ impl ApplicationStatus {
     }
 
     /// The applications that have to run on the same machine as this one, according to any of its guards.
-    // RENAME ties -> colocated_applications
-    pub fn ties(&self) -> BTreeSet<&String> {
+    pub fn colocated_applications(&self) -> BTreeSet<&String> {
         self.machines.values().flat_map(|findings| &findings.with).collect()
     }
 }

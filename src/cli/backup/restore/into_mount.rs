@@ -109,8 +109,11 @@ fn write_and_compare(
     }
     let removes_later_files = mode != Mode::All;
     let requires_unused_path = matches!(mode, Mode::NewPath(_));
-    let options =
-        Options { force: args.force, removes: removes_later_files, is_new: requires_unused_path };
+    let options = Options {
+        force: args.force,
+        removes_extra_files: removes_later_files,
+        is_to_new_path: requires_unused_path,
+    };
     // `live` makes the backup of what is replaced.
     let outcome = prepared.run(&live.mount, &live, options)?;
     affected

@@ -25,7 +25,7 @@ use crate::{Exit, Failure, mount_path};
 use litefs_py_backup::Wanted;
 use litefs_py_base::{Checksum, Txid};
 use litefs_py_restore::{
-    Mount, Owner, RestoreError, Source, Workspace, copy_out, find, warn_of_time,
+    Mount, OwnerLookup, RestoreError, Source, Workspace, copy_out, find, warn_if_no_common_state,
 };
 use report::Report;
 
@@ -226,10 +226,10 @@ fn restore(
         (Destination::Mount(_), Mode::NewPath(_)) => true,
         (Destination::Mount(mount), _) => !mount.databases.contains_key(requested_path),
     };
-    let owner = if needs_owner { Owner::Needed } else { Owner::NotNeeded };
+    let owner = if needs_owner { OwnerLookup::Always } else { OwnerLookup::IfCheap };
     let mut contents = find(source, workspace, requested_path, at_ms, position, owner)?;
     // This warns if the backup has no common state of all databases for that time.
-    warn_of_time(source, &contents.joint);
+    warn_if_no_common_state(source, &contents.joint);
 
     // Write the contents.
     let (written_to, outcome, notes) = match destination {

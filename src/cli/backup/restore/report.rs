@@ -159,7 +159,7 @@ impl Report<'_> {
                 )
             }
         }];
-        let Outcome { written, later: created_later, .. } = self.outcome;
+        let Outcome { written, extra_files: created_later, .. } = self.outcome;
         if args.mode() == Mode::InPlace && self.contents.is_directory() {
             lines.push(format!(
                 "{written} of them were written, and {created_later} that were made later were removed"

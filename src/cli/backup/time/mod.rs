@@ -21,11 +21,11 @@ use jiff::tz::Offset;
 
 use super::source::SourceArgs;
 use crate::output::{eprint_line, print, utc};
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure};
 use litefs_py_backup::Moment;
 use litefs_py_base::clock::signed_unix_ms;
-use litefs_py_base::date::with_offset;
+use litefs_py_base::date::format_with_offset;
 use litefs_py_base::engine::PointName;
 use litefs_py_restore::Source;
 
@@ -131,7 +131,7 @@ pub fn is_valid_at(text: &str, args: &SourceArgs) -> bool {
 }
 
 /// Like [`open_and_read_at`], for a command that also works without a backup. It opens one only for a name or an entry.
-pub fn read_at_for_node(text: &str, node: &Target) -> Result<i64, Failure> {
+pub fn read_at_for_node(text: &str, node: &NodeArgs) -> Result<i64, Failure> {
     if PointName::try_from(text.to_owned()).is_err() && entry_in(text).is_none() {
         return read_time(text, OutputFormat::Text);
     }
@@ -192,7 +192,7 @@ fn ask_for_zone(text: &str, readings: [i64; 2], zone: &Zone) -> Result<i64, Fail
 
 /// Formats a time in the local zone, with its offset.
 fn format_local(ms: i64, zone: &Zone) -> String {
-    with_offset(ms, zone.offset_at(ms))
+    format_with_offset(ms, zone.offset_at(ms))
 }
 
 /// Formats a time in UTC, followed by the local time if that differs.

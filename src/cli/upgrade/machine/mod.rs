@@ -18,7 +18,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::output::{eprint_line, print};
-use crate::target::Target;
+use crate::target::NodeArgs;
 use crate::{Exit, Failure, file_failure};
 use litefs_py_api::requests::{CanStop, Drain, GetStatus, ListApplications, Timeout, Undrain};
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
@@ -36,7 +36,7 @@ pub struct Machine {
     /// The name of its node.
     pub name: String,
     pub data_dir: PathBuf,
-    pub target: Target,
+    pub target: NodeArgs,
     /// The longest wait for any one step.
     pub timeout: Duration,
 }

@@ -45,7 +45,7 @@ impl Arbiter {
     /// Raft did not accept the command.
     pub async fn propose(&self, term: u64, command: Command) -> Result<(), GroupError> {
         let id = command.id();
-        if let Some(commit) = command.commit() {
+        if let Some(commit) = command.single_commit() {
             self.proposal_started(term, id, &commit.database);
         }
         let queued = self.group.propose_here(term, command).await;
@@ -141,7 +141,7 @@ impl Arbiter {
     /// Lists the proposals that are orphaned now. Returns `None` if this node no longer leads `term`.
     pub(super) fn orphaned_proposals(&self, term: u64) -> Option<Vec<TransactionId>> {
         let now = self.clock.now();
-        let has_quorum = self.group.silence() < SILENCE_MAX;
+        let has_quorum = self.group.time_without_quorum_contact() < SILENCE_MAX;
         let mut leading = self.leading.lock();
         let leading = leading.as_mut().filter(|leading| leading.term == term)?;
         if !has_quorum {

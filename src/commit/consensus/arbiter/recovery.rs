@@ -18,7 +18,9 @@ use super::{Arbiter, LeaderTerm};
 use crate::consensus::rpc::{HeldCall, LockTicket, RecallCall};
 use crate::settings::{CALL_TIMEOUT, RECLAIM_TIME};
 use litefs_py_base::{DatabaseName, NodeId};
-use litefs_py_logic::cluster::{Action, CRASH_RETURN_TIME, RETURN_TIME, Ticket, WriteLocks};
+use litefs_py_logic::cluster::{
+    Action, CRASH_RESTART_GRACE, PLANNED_RESTART_GRACE, Ticket, WriteLocks,
+};
 use litefs_py_mesh::Call;
 
 /// How long a new leader waits for the reports before it begins to grant locks.
@@ -28,7 +30,7 @@ const REPORTS_WAIT: Duration = RECLAIM_TIME;
 const REPORT_TIMEOUT: Duration = REPORTS_WAIT.saturating_mul(2);
 
 /// The timeout of the call for a restarted daemon's report. It is as long as a planned restart may take.
-const RESTART_REPORT_TIMEOUT: Duration = RETURN_TIME;
+const RESTART_REPORT_TIMEOUT: Duration = PLANNED_RESTART_GRACE;
 
 /// Why a node was asked to report its locks.
 #[derive(Clone, Copy)]
@@ -157,7 +159,7 @@ impl Arbiter {
 
     /// How long the locks of this node are kept after its daemon has ended.
     fn return_time(&self, node: NodeId) -> Duration {
-        self.return_times.lock().get(&node).copied().unwrap_or(CRASH_RETURN_TIME)
+        self.return_times.lock().get(&node).copied().unwrap_or(CRASH_RESTART_GRACE)
     }
 
     /// Records that a node is reachable again. If its previous daemon left locks behind, the next one is asked which of
@@ -165,7 +167,8 @@ impl Arbiter {
     pub fn node_returned(self: &Arc<Self>, node: NodeId) {
         self.exited_at.lock().remove(&node);
         let leading = self.leading.lock();
-        let Some(leading) = leading.as_ref().filter(|leading| leading.table.awaits_return_of(node))
+        let Some(leading) =
+            leading.as_ref().filter(|leading| leading.table.awaits_restart_of(node))
         else {
             return;
         };

@@ -93,7 +93,7 @@ impl Proposer {
         while in_touch_for < STALL_TIMEOUT {
             sleep(STALL_CHECK_INTERVAL).await;
             in_touch_for += STALL_CHECK_INTERVAL;
-            if !self.group.in_touch() {
+            if !self.group.has_quorum_contact() {
                 in_touch_for = Duration::ZERO;
                 self.contact.until_quorum_returns().await;
             }
@@ -115,7 +115,7 @@ impl Proposer {
             }
             // The file of a large transaction is removed after a while if no log entry names it, unless it is renewed.
             if let Some(staged) =
-                command.commit().and_then(|it| StagedPayload::from_payload(&it.payload))
+                command.single_commit().and_then(|it| StagedPayload::from_payload(&it.payload))
             {
                 staged.keep(&self.group);
             }
@@ -167,7 +167,7 @@ impl Proposer {
         }
         // A new leader fetches a staged file before it answers.
         let staged = command
-            .commit()
+            .single_commit()
             .and_then(|commit| StagedPayload::from_payload(&commit.payload))
             .is_some();
         let limit = if staged { STAGING_TIMEOUT } else { CALL_TIMEOUT };

@@ -19,20 +19,19 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::{BoxFuture, join_all};
 
-use super::AllPending;
+use super::PendingQueues;
 use crate::pending::ports::BATCH_BYTES_MAX;
 use litefs_py_base::DatabaseName;
 use litefs_py_base::applications::is_within;
 use litefs_py_logic::cluster::Batch;
 use litefs_py_logic::pending::{UncommittedRecords, Waiter};
 
-impl AllPending {
+impl PendingQueues {
     /// Sends the pending commits that a change at this path must not overtake.
     ///
     /// Returns `None` if there are none, and otherwise a future that says whether they were committed. They are sent
     /// even if the future is dropped.
-    // RENAME flush_commits_before -> flush_commits_preceding
-    pub fn flush_commits_before(&self, path: &[u8]) -> Option<BoxFuture<'static, bool>> {
+    pub fn flush_commits_preceding(&self, path: &[u8]) -> Option<BoxFuture<'static, bool>> {
         let mut queues = self.all();
         if queues.is_empty() {
             return None;
@@ -47,7 +46,7 @@ impl AllPending {
         let up_to_newest = u64::MAX;
         let waits: Vec<_> = queues
             .iter()
-            .filter_map(|queue| queue.flush_commits(up_to_newest, Waiter::Operation))
+            .filter_map(|queue| queue.flush_commits(up_to_newest, Waiter::SystemCall))
             .collect();
         (!waits.is_empty()).then(|| all_succeed(waits))
     }
@@ -55,7 +54,7 @@ impl AllPending {
     /// Like [`Self::flush_commits_preceding`], for all pending commits of the node.
     pub(crate) fn flush_all_commits(&self) -> Option<BoxFuture<'static, bool>> {
         // The root is in no application's directory.
-        self.flush_commits_before(b"")
+        self.flush_commits_preceding(b"")
     }
 
     /// The uncommitted records that a change at this path must not overtake, each with its application's directory.
@@ -68,15 +67,13 @@ impl AllPending {
     }
 
     /// The uncommitted records that a sync of this path has to wait for.
-    // RENAME records_before -> records_preceding
-    pub fn records_before(&self, path: &[u8]) -> Vec<UncommittedRecords> {
+    pub fn records_preceding(&self, path: &[u8]) -> Vec<UncommittedRecords> {
         self.records_with_directories(path).into_iter().map(|(_, records)| records).collect()
     }
 
     /// Whether there are records that a COMMIT of this database must not overtake.
-    // RENAME has_records_before -> has_records_preceding
-    pub(crate) fn has_records_before(&self, database: &DatabaseName) -> bool {
-        self.records_before(database.as_str().as_bytes()).iter().any(must_precede_commit)
+    pub(crate) fn has_records_preceding(&self, database: &DatabaseName) -> bool {
+        self.records_preceding(database.as_str().as_bytes()).iter().any(must_precede_commit)
     }
 
     /// Returns the earlier records that a COMMIT of this database takes along in its own log entry, as one *batch*, or
@@ -87,8 +84,7 @@ impl AllPending {
     ///
     /// # Errors
     /// The records are too large, or belong to another application. The COMMIT has to wait until they are committed.
-    // RENAME batch_for_commit -> announce_batch_for_commit
-    pub(crate) fn batch_for_commit(
+    pub(crate) fn announce_batch_for_commit(
         &self,
         database: &DatabaseName,
     ) -> Result<Option<Batch>, Vec<UncommittedRecords>> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::AllPending;
+use super::PendingQueues;
 use crate::pending::PendingChanges;
 use litefs_py_base::DatabaseName;
 
@@ -28,7 +28,7 @@ impl Drop for Suspension {
     }
 }
 
-impl AllPending {
+impl PendingQueues {
     /// The queue that takes a commit of this size, or `None` if the commit must wait for the log itself.
     pub(crate) fn write_behind_queue(
         &self,

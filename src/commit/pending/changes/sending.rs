@@ -96,7 +96,7 @@ impl PendingChanges {
         let batch = store.announce_batch(self.epoch).map(|it| it.batch);
         if batch.is_none() {
             // No record is uncommitted, so nobody has to go on waiting for one.
-            state.pending.decide_all_records();
+            state.pending.decide_wanted_records();
         }
         let (this, frames) = (Arc::clone(self), state.sent_frames());
         self.context
@@ -186,7 +186,7 @@ impl PendingChanges {
     ) -> Option<Duration> {
         let Some(records) = self.uncommitted_records(store) else {
             // No record is uncommitted, so nobody has to go on waiting for one.
-            state.pending.decide_all_records();
+            state.pending.decide_wanted_records();
             return None;
         };
         let due = state.pending.records_due(records, now)?;
@@ -252,7 +252,7 @@ impl PendingChanges {
             }
         }
         let Some(store) = self.context.records() else { return false };
-        store.fold().await
+        store.fold_into_tree().await
     }
 }
 

@@ -92,10 +92,10 @@ impl PendingChanges {
     /// Sends the commits and records up to `change_number`, and returns when a quorum has them. Drafts are not
     /// included.
     async fn wait_for_log_up_to(self: &Arc<Self>, change_number: u64) -> Result<(), Unsettled> {
-        let is_settled = || self.progress.borrow().settled >= change_number;
+        let is_settled = || self.progress.borrow().changes_safe_up_to >= change_number;
         // Usually one bundle settles everything, because it takes the records along.
         if !is_settled()
-            && let Some(committed) = self.flush_commits(change_number, Waiter::Answer)
+            && let Some(committed) = self.flush_commits(change_number, Waiter::Response)
         {
             committed.await;
         }
@@ -106,7 +106,7 @@ impl PendingChanges {
     /// Sends all commits and records so far, and returns when a quorum has them. Drafts are not included.
     async fn wait_for_log(self: &Arc<Self>) -> Result<(), Unsettled> {
         let newest_change = self.newest_change();
-        if let Some(committed) = self.flush_commits(newest_change, Waiter::Operation) {
+        if let Some(committed) = self.flush_commits(newest_change, Waiter::SystemCall) {
             // A refusal is noticed below.
             committed.await;
         }
@@ -126,7 +126,7 @@ impl PendingChanges {
         if !are_records_decided || !self.context.is_granted(self.epoch) {
             return Err(Unsettled::NotYet);
         }
-        self.update(|state| state.pending.settle(newest_change));
+        self.update(|state| state.pending.note_changes_safe(newest_change));
         Ok(())
     }
 
@@ -144,7 +144,7 @@ impl PendingChanges {
         let last_commit = self.update(|state| state.pending.want(change_number, waiter))?;
         let mut progress = self.progress.subscribe();
         Some(Box::pin(async move {
-            let is_committed = |progress: &Progress| progress.committed >= last_commit;
+            let is_committed = |progress: &Progress| progress.commits_safe_up_to >= last_commit;
             let outcome =
                 progress.wait_for(|progress| is_committed(progress) || progress.is_refused).await;
             outcome.is_ok_and(|progress| is_committed(&progress))
@@ -161,7 +161,7 @@ impl PendingChanges {
         });
         let mut progress = self.progress.subscribe();
         Box::pin(async move {
-            let is_decided = |progress: &Progress| progress.decided_record >= record_number;
+            let is_decided = |progress: &Progress| progress.records_decided_up_to >= record_number;
             let is_over = |progress: &Progress| {
                 is_decided(progress) || progress.record_failures > earlier_failures
             };

@@ -38,7 +38,7 @@ impl Draft {
         self.refuse_if_unread_changes(tree, &range)?;
         self.overwrite_or_copy(tree, offset, bytes)?;
         self.mark_written(range)?;
-        self.finish_edit(tree, Change::Rewritten)
+        self.finish_edit(tree, Change::Other)
     }
 
     /// Fails if a merge has put another node's bytes into this range, and no program has read them since. The write may
@@ -75,7 +75,7 @@ impl Draft {
         for range in changes {
             self.mark_written(offset + range.start as u64..offset + range.end as u64)?;
         }
-        self.finish_edit(tree, Change::Rewritten).map(|()| Some(start))
+        self.finish_edit(tree, Change::Other).map(|()| Some(start))
     }
 
     /// Appends bytes, and returns the offset at which they begin. `request` is the number of the FUSE request. The
@@ -87,10 +87,7 @@ impl Draft {
             self.mark_written(start..self.state.entry.size)?;
             self.state.last_append = request;
             let only_appends = matches!(self.state.change, Change::None | Change::Appended);
-            self.finish_edit(
-                tree,
-                if only_appends { Change::Appended } else { Change::Rewritten },
-            )?;
+            self.finish_edit(tree, if only_appends { Change::Appended } else { Change::Other })?;
         }
         Ok(self.state.entry.size.saturating_sub(bytes.len() as u64))
     }
@@ -110,7 +107,8 @@ impl Draft {
         self.resize(size)?;
         // From the smallest size that the file has had, a merge keeps nothing of another node's version.
         if shrinks || size == 0 {
-            self.state.edits.cut = Some(self.state.edits.cut.map_or(size, |cut| cut.min(size)));
+            self.state.edits.truncated_to =
+                Some(self.state.edits.truncated_to.map_or(size, |cut| cut.min(size)));
         }
         self.finish_edit(tree, change)
     }
@@ -138,7 +136,7 @@ impl Draft {
             position += len;
         }
         self.mark_written(range.start.min(end)..end)?;
-        self.finish_edit(tree, Change::Rewritten)
+        self.finish_edit(tree, Change::Other)
     }
 
     /// Stores a small write into a large file as an overwrite, and passes any other write to [`Self::copy_and_write`].

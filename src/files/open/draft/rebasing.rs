@@ -53,7 +53,7 @@ impl Draft {
         // A handle that was opened with `O_TRUNC` `rewrites` the file: its writes depend on no earlier version. That
         // ends for a handle that can also read, because it can read the new base.
         for opener in new.state.users.openers.values_mut() {
-            opener.rewrites &= !opener.may_map;
+            opener.rewrites &= !opener.is_read_write;
         }
         new.unread_changes = std::mem::take(&mut self.unread_changes);
         new.state.last_append = self.state.last_append;
@@ -107,7 +107,7 @@ mod tests {
             let entry = |version| Entry { size: 1000 * PIECE_BYTES, version, ..Entry::default() };
             let instance = FileInstance { file: 5, number: 0 };
             let mut draft = Draft::new(&drafts, instance, entry(1), vec![HOLE; 1000]);
-            draft.state.change = Change::Rewritten;
+            draft.state.change = Change::Other;
             draft.save().unwrap();
             let published = encode(&draft.state).unwrap();
             draft.advance(entry(2), vec![7; 1000]);

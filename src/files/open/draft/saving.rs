@@ -90,8 +90,8 @@ impl Draft {
         }
         // The overwrites (small writes whose pieces were not copied into the spool) are not saved, and are derived from
         // the written ranges. If their list is full, the last range also covers unwritten bytes, so it is left out.
-        let mut written = spool.ranges(state.edits.ranges)?;
-        if state.edits.ranges < RANGES_MAX {
+        let mut written = spool.ranges(state.edits.listed_range_count)?;
+        if state.edits.listed_range_count < RANGES_MAX {
             written.push(state.edits.last_range.clone());
         }
         let overwrites = Overwrites::from_written_ranges(written, &pieces);
@@ -184,8 +184,7 @@ impl Draft {
     }
 
     /// Gives up publishing the draft, because the file has lost its last name.
-    // RENAME forget_changes -> mark_removed
-    pub fn forget_changes(&mut self) {
+    pub fn mark_removed(&mut self) {
         self.state.stage = self.state.stage.removed();
         self.save_best_effort();
     }

@@ -11,7 +11,7 @@ use crate::open::spool::RANGES_MAX;
 impl Draft {
     /// Returns the ranges that programs have written, sorted and joined.
     pub fn written(&mut self) -> io::Result<Vec<Range<u64>>> {
-        let count = self.state.edits.ranges;
+        let count = self.state.edits.listed_range_count;
         let last = self.state.edits.last_range.clone();
         let mut ranges = self.ensure_spool()?.ranges(count)?;
         ranges.push(last);
@@ -20,13 +20,13 @@ impl Draft {
 
     /// Whether the spool is running out of room for written ranges.
     pub fn is_range_list_filling_up(&self) -> bool {
-        self.state.edits.ranges > RANGES_MAX / 2
+        self.state.edits.listed_range_count > RANGES_MAX / 2
     }
 
     /// Adds a range to the written ones. The latest range is kept in the state, where adjacent writes extend it. It
     /// moves to the spool's list when a write comes that does not touch it.
     pub(super) fn mark_written(&mut self, range: Range<u64>) -> io::Result<()> {
-        let count = self.state.edits.ranges;
+        let count = self.state.edits.listed_range_count;
         let last = self.state.edits.last_range.clone();
         let touches_last = range.start <= last.end && last.start <= range.end;
         // If the list is full, the last range is widened in any case, and then covers bytes that were not written. A
@@ -40,7 +40,7 @@ impl Draft {
             last.start.min(range.start)..last.end.max(range.end)
         } else {
             self.ensure_spool()?.write_range(count, &last)?;
-            self.state.edits.ranges += 1;
+            self.state.edits.listed_range_count += 1;
             range
         };
         Ok(())

@@ -26,7 +26,7 @@ use super::model::{Invocation, Model};
 use crate::error::GuardError;
 use crate::places::normalize;
 use litefs_py_config::parse_documents;
-pub use service::{merge, resource};
+pub use service::{merge, parse_resource};
 pub use variables::Variables;
 
 /// Files that include or extend each other more deeply than this are taken to form a cycle.
@@ -216,7 +216,7 @@ impl Reader {
                 {
                     self.relative_paths.insert(locate(directory, &file));
                 }
-                resources.insert(name.clone(), resource(declaration, directory));
+                resources.insert(name.clone(), parse_resource(declaration, directory));
             }
         }
     }

@@ -119,8 +119,7 @@ fn parse_port(entry: &Value) -> Option<Published> {
 }
 
 /// Parses the declaration of a volume, a network, a secret or a config.
-// RENAME resource -> parse_resource
-pub fn resource(declared: &Value, directory: &Path) -> Resource {
+pub fn parse_resource(declared: &Value, directory: &Path) -> Resource {
     let options = declared["driver_opts"].as_object().into_iter().flatten();
     Resource {
         name: scalar(&declared["name"]).or(scalar(&declared["external"]["name"])),

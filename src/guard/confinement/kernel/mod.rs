@@ -24,8 +24,8 @@ use bpf::Ring;
 pub use event::Change;
 use event::Header;
 use layouts::Layouts;
-pub use program::IGNORED_ANCESTOR;
 use program::Selection;
+pub use program::UNREPORTED_PROCESS_NAME;
 
 /// Whose calls are watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -44,8 +44,7 @@ const SAVED_PATH: i16 = -32;
 
 /// The calls of the descendants of a process with this name are ignored. Those are the commands of `litefs-py app exec`.
 /// It has to have exactly 8 bytes, because the program compares it as one number.
-// RENAME IGNORED_ANCESTOR -> UNREPORTED_PROCESS_NAME
-pub const IGNORED_ANCESTOR: &CStr = c"app-exec";
+pub const UNREPORTED_PROCESS_NAME: &CStr = c"app-exec";
 
 /// Whose calls are reported.
 #[derive(Debug, Clone, Copy)]
@@ -196,7 +195,8 @@ impl Program<'_> {
         const ANCESTOR: Register = R8;
         const IGNORED_NAME: Register = R9;
         let selected = self.code.label();
-        let ignored_name = IGNORED_ANCESTOR.to_bytes().first_chunk().copied().unwrap_or_default();
+        let ignored_name =
+            UNREPORTED_PROCESS_NAME.to_bytes().first_chunk().copied().unwrap_or_default();
         self.code.call(Helper::GetCurrentTask);
         self.code.set(TASK, R0);
         self.code.set(ANCESTOR, R0);

@@ -52,7 +52,7 @@ impl Hold {
     }
 
     fn write(&mut self, offset: u64, data: &[u8]) -> Result<WalEvent, CaptureError> {
-        let event = self.capture.write(&self.file, offset, data)?;
+        let event = self.capture.on_write(&self.file, offset, data)?;
         let end = offset as usize + data.len();
         let bytes = &mut self.file.bytes;
         bytes.resize(bytes.len().max(end), 0);
@@ -225,7 +225,7 @@ fn invalid_writes_are_refused_with_the_reason() {
     hold.capture = WalCapture::begin(Some(WalTip { page_size: 513, ..hold.tip }));
     let error = hold.frame(1, 1, 1).unwrap_err();
     assert!(matches!(error, CaptureError::UnknownPageSize(513)), "{error}");
-    let error = hold.capture.write(&hold.file, u64::MAX - 3, &[1; 9]).unwrap_err();
+    let error = hold.capture.on_write(&hold.file, u64::MAX - 3, &[1; 9]).unwrap_err();
     assert!(matches!(error, CaptureError::TooFar { .. }), "{error}");
 }
 

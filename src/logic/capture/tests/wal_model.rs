@@ -224,7 +224,7 @@ proptest! {
                 while !bytes.is_empty() {
                     let cut = bytes.len().min(*cuts.next().unwrap());
                     let rest = bytes.split_off(cut);
-                    let event = capture.write(&writer.file.as_slice(), at as u64, &bytes);
+                    let event = capture.on_write(&writer.file.as_slice(), at as u64, &bytes);
                     let before: Vec<u8> = writer.file.iter().take(32).copied().collect();
                     writer.file.resize(writer.file.len().max(at + cut), 0);
                     writer.file[at..at + cut].copy_from_slice(&bytes);
@@ -281,7 +281,7 @@ proptest! {
         let mut capture = WalCapture::begin(Some(tip));
         let mut file = header.encode().to_vec();
         for (at, data) in writes {
-            let _ = capture.write(&file.as_slice(), at, &data);
+            let _ = capture.on_write(&file.as_slice(), at, &data);
             if at < 4000 {
                 let end = at as usize + data.len();
                 file.resize(file.len().max(end), 0);

@@ -48,8 +48,7 @@ pub enum Goal {
 
 /// What the log knows about a guard that is ready to run the application.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-// RENAME Guard -> GuardInfo
-pub struct Guard {
+pub struct GuardInfo {
     /// The version of the application on its machine.
     pub version: Option<String>,
     /// Whether the application should run on this machine when it can.
@@ -83,7 +82,7 @@ pub struct Application {
     pub options: ApplicationOptions,
     pub goal: Goal,
     /// The guards that are listed as able to run the application.
-    pub guards: BTreeMap<NodeId, Guard>,
+    pub guards: BTreeMap<NodeId, GuardInfo>,
     /// The grant that lets one node alone write the directory. An application that runs on every machine never has one.
     pub grant: Option<Grant>,
     /// The holder of the grant has to release it while a move is planned. The move ends with the next grant.
@@ -99,8 +98,7 @@ pub struct Application {
     /// `None` while the node's writes are blocked.
     pub(super) first_transactions: BTreeMap<NodeId, Option<TransactionId>>,
     #[serde(rename = "grants")]
-    // RENAME grants -> grant_count
-    pub grants: u64,
+    pub grant_count: u64,
     /// The index of the last log entry that changed the application.
     pub index: u64,
     /// The grants of an application that runs on every machine, and `None` for any other. The encoding of the
@@ -121,7 +119,7 @@ impl Application {
             last_failure: None,
             version: None,
             first_transactions: BTreeMap::new(),
-            grants: 0,
+            grant_count: 0,
             index: 0,
             instances: None,
         }
@@ -204,15 +202,14 @@ impl Application {
     }
 
     /// Whether this node's grant has expired, and its guard has not confirmed since that the instance is gone.
-    // RENAME is_fenced -> has_blocked_writes
-    pub fn is_fenced(&self, node: NodeId) -> bool {
+    pub fn has_blocked_writes(&self, node: NodeId) -> bool {
         self.first_transactions.get(&node).is_some_and(Option::is_none)
     }
 
     /// Whether this node may write to the application's directory. While nobody has the grant, every node may, unless
     /// its writes are blocked.
     pub fn may_write(&self, node: NodeId) -> bool {
-        self.grant.is_none_or(|grant| grant.node == node) && !self.is_fenced(node)
+        self.grant.is_none_or(|grant| grant.node == node) && !self.has_blocked_writes(node)
     }
 
     pub(super) fn prefers(&self, node: NodeId) -> bool {

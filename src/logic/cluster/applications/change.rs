@@ -22,9 +22,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Application, Applications, Goal, Grant, Guard, InstanceStep, Instances, Move, OperationStep,
+    Application, Applications, Goal, Grant, GuardInfo, InstanceStep, Instances, Move, OperationStep,
 };
-use crate::cluster::Refused;
+use crate::cluster::ChangeRefusal;
 use litefs_py_base::applications::ApplicationOptions;
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::releases::{OperationAction, Release};
@@ -36,7 +36,7 @@ pub enum Step {
     /// Creates the application, or replaces its options.
     Configure(ApplicationOptions),
     /// Lists the guard of this node, or updates what is known about it.
-    Join(NodeId, Guard),
+    Join(NodeId, GuardInfo),
     /// Removes the guard of this node from the list.
     Leave(NodeId),
     /// Grants the directory to the node that this id names. The id is that of the node's next transaction, and the
@@ -125,7 +125,7 @@ impl Applications {
         index: u64,
         change: &ApplicationChange,
         approval: &mut Option<Approval>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), ChangeRefusal> {
         match change {
             ApplicationChange::Step { name, base, step } => {
                 self.apply_step(index, name, *base, step, approval.as_ref())
@@ -140,10 +140,10 @@ impl Applications {
             }
             ApplicationChange::Operation { name, base, time_ms, step } => {
                 if self.history(name).map_or(0, |history| history.index) != *base {
-                    return Err(Refused::ApplicationChanged);
+                    return Err(ChangeRefusal::ApplicationChanged);
                 }
                 let applied = self.apply_operation_step(index, *time_ms, name, step, approval);
-                applied.map_err(|_| Refused::ApplicationChanged)
+                applied.map_err(|_| ChangeRefusal::ApplicationChanged)
             }
         }
     }
@@ -156,9 +156,9 @@ impl Applications {
         base: u64,
         step: &Step,
         approval: Option<&Approval>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), ChangeRefusal> {
         if self.get(name).map_or(0, |application| application.index) != base {
-            return Err(Refused::ApplicationChanged);
+            return Err(ChangeRefusal::ApplicationChanged);
         }
         match step {
             Step::Forget => {
@@ -167,7 +167,7 @@ impl Applications {
             }
             Step::Configure(options) => {
                 // Another application may have been created since the leader checked this.
-                self.check_options(name, options).map_err(|_| Refused::ApplicationChanged)?;
+                self.check_options(name, options).map_err(|_| ChangeRefusal::ApplicationChanged)?;
                 // A new application without an approved definition, as `litefs-py run` creates it, must not inherit
                 // the history of an earlier one with the same name.
                 let is_new = base == 0;
@@ -178,7 +178,8 @@ impl Applications {
                 self.by_name.entry(name.to_owned()).or_insert_with(create).apply_step(step, index);
             }
             _ => {
-                let application = self.by_name.get_mut(name).ok_or(Refused::ApplicationChanged)?;
+                let application =
+                    self.by_name.get_mut(name).ok_or(ChangeRefusal::ApplicationChanged)?;
                 application.apply_step(step, index);
             }
         }
@@ -272,7 +273,7 @@ impl Application {
     /// Counts a new grant for the node of `first_transaction`, whose writes are accepted from that transaction on.
     pub(super) fn record_grant(&mut self, first_transaction: TransactionId) {
         self.first_transactions.insert(first_transaction.node, Some(first_transaction));
-        self.grants = self.grants.saturating_add(1);
+        self.grant_count = self.grant_count.saturating_add(1);
         self.note_version_of(first_transaction.node);
     }
 

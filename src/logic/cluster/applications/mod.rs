@@ -28,7 +28,7 @@ mod table;
 mod tests;
 mod trials;
 
-pub use application::{Application, Goal, Grant, Guard, Move};
+pub use application::{Application, Goal, Grant, GuardInfo, Move};
 pub use change::{ApplicationChange, Step};
 pub use conflict::Conflict;
 pub use history::History;

@@ -124,8 +124,7 @@ pub struct Operation {
     /// Where the data from before the operation are: in the backup, in a copy on the machine of `origin`, or still with
     /// the original. It is `None` if they were not saved.
     #[serde(rename = "before")]
-    // RENAME before -> saved_in
-    pub before: Option<Before>,
+    pub saved_in: Option<Before>,
     /// Why the last attempt to bring the data back has failed.
     #[serde(rename = "trouble")]
     pub(super) last_revert_error: Option<String>,
@@ -154,7 +153,7 @@ impl Operation {
             worker: Some(worker),
             offer: None,
             fetched: BTreeSet::new(),
-            before: None,
+            saved_in: None,
             last_revert_error: None,
             state_at_pause: StateAtPause::Working,
             data_state: DataState::Untouched,
@@ -194,7 +193,7 @@ impl Operation {
         if !self.is_stuck() {
             return None;
         }
-        let reason = match self.before {
+        let reason = match self.saved_in {
             Some(Before::Backup { .. }) => return None,
             Some(Before::Copy) => {
                 format!("only {} has a copy of the earlier data", self.release.node)
@@ -206,7 +205,7 @@ impl Operation {
 
     /// Whether a process on this node could bring the data back.
     pub fn can_revert_on(&self, node: NodeId) -> bool {
-        match self.before {
+        match self.saved_in {
             Some(Before::Backup { .. }) => true,
             Some(Before::Copy) => node == self.origin,
             Some(Before::Original) | None => false,
@@ -215,7 +214,7 @@ impl Operation {
 
     /// Whether the earlier data are in the backup or in a copy.
     pub(super) fn has_saved_data(&self) -> bool {
-        matches!(self.before, Some(Before::Backup { .. } | Before::Copy))
+        matches!(self.saved_in, Some(Before::Backup { .. } | Before::Copy))
     }
 
     /// Decides how much is undone if the operation fails now. Data go back only if no client can have changed them
@@ -247,7 +246,7 @@ impl Operation {
     /// An addition has only copied the original's data. The original can run again, unless clients have written to the
     /// copy.
     fn revert_scope_of_addition(&self) -> RevertScope {
-        let has_original = self.before == Some(Before::Original);
+        let has_original = self.saved_in == Some(Before::Original);
         if has_original && self.exposure != Exposure::Exposed {
             RevertScope::Definition
         } else {

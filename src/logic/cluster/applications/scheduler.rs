@@ -223,8 +223,11 @@ impl Scheduler {
         name: &str,
         application: &Application,
     ) -> Duration {
-        let present =
-            GrantPeriod { grant_count: application.grants, grant: application.grant, since: now };
+        let present = GrantPeriod {
+            grant_count: application.grant_count,
+            grant: application.grant,
+            since: now,
+        };
         let period = self.grant_periods.entry(name.to_owned()).or_insert(present);
         if (period.grant_count, period.grant) != (present.grant_count, present.grant) {
             *period = present;

@@ -144,8 +144,7 @@ impl Applications {
     }
 
     /// Returns the node that has the application's grant of this epoch.
-    // RENAME holder_in -> node_of_epoch
-    pub fn holder_in(&self, name: &str, epoch: u64) -> Option<NodeId> {
+    pub fn node_of_epoch(&self, name: &str, epoch: u64) -> Option<NodeId> {
         self.get(name)?.all_grants().find(|grant| grant.epoch == epoch).map(|grant| grant.node)
     }
 

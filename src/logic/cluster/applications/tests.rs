@@ -7,7 +7,7 @@ mod operations;
 mod ties;
 
 use super::*;
-use crate::cluster::{Change, Command, Commit, Effect, Payload, Refusal, Refused, State};
+use crate::cluster::{Change, ChangeRefusal, Command, Commit, Effect, Payload, Refusal, State};
 use litefs_py_base::applications::{ApplicationOptions, ApplicationState, InstanceReport};
 use litefs_py_base::{
     Boot, Checksum, DatabaseName, EntryId, NodeId, Position, TransactionId, Txid,
@@ -35,19 +35,19 @@ fn idle(node: u64) -> Report {
         name: "web".into(),
         node: NodeId(node),
         options: options("web"),
-        guard: Guard::default(),
+        guard: GuardInfo::default(),
         instance: InstanceReport::Idle { last_epoch: 0, failure: None },
         is_leaving: false,
         is_fit: true,
         is_cut_off: false,
         has_disk_fault: false,
         disk_steady_ms: 0,
-        fenced: None,
-        with: [].into(),
+        fence_confirmation: None,
+        tied_to: [].into(),
         every_machine: false,
         revision: None,
         definition: None,
-        holds_clients: false,
+        can_hold_back_clients: false,
         left_behind: None,
     }
 }
@@ -80,8 +80,8 @@ impl Leader {
         EntryId { term: 1, index: self.state.applied().index + 1 }
     }
 
-    fn commit(&mut self, change: ApplicationChange) -> Result<(), Refused> {
-        self.state.change(self.next_entry(), &Change::Application(change))
+    fn commit(&mut self, change: ApplicationChange) -> Result<(), ChangeRefusal> {
+        self.state.apply_change(self.next_entry(), &Change::Application(change))
     }
 
     fn web(&self) -> &Application {
@@ -100,7 +100,8 @@ impl Leader {
                 Decision::Fence => {
                     let first = self.next_id(report.node.0);
                     let index = self.state.applications().get(&report.name).unwrap().index;
-                    report.fenced = Some(FenceConfirmation { index, first });
+                    report.fence_confirmation =
+                        Some(FenceConfirmation { index, first_transaction: first });
                 }
                 Decision::Renew(epoch) => return Ok(Some(epoch)),
                 Decision::Wait => return Ok(None),
@@ -139,7 +140,7 @@ impl Leader {
             pages: 1,
             payload: Payload::Inline(Bytes::new()),
         };
-        match self.state.apply(self.next_entry(), &Command::Commit(commit)) {
+        match self.state.apply_command(self.next_entry(), &Command::Commit(commit)) {
             Effect::Accepted { .. } => true,
             refused => {
                 assert_eq!(refused, Effect::Refused(Refusal::Grant));
@@ -164,7 +165,10 @@ fn only_the_holder_changes_the_databases_in_the_directory() {
     let database = DatabaseName::from_path("web/data/app.db").unwrap();
     let incarnation = leader.state.database(&database).unwrap().incarnation;
     let delete = Command::Delete { id: leader.next_id(2), database, incarnation };
-    assert_eq!(leader.state.apply(leader.next_entry(), &delete), Effect::Refused(Refusal::Grant));
+    assert_eq!(
+        leader.state.apply_command(leader.next_entry(), &delete),
+        Effect::Refused(Refusal::Grant)
+    );
 }
 
 /// The application moves from node 1 to node 2 and back.
@@ -249,7 +253,7 @@ fn a_decision_on_an_outdated_state_is_refused() {
     let base = leader.web().index - 1;
     let step = Step::Grant(id(2, 1));
     let outdated = ApplicationChange::Step { name: "web".into(), base, step };
-    assert_eq!(leader.commit(outdated), Err(Refused::ApplicationChanged));
+    assert_eq!(leader.commit(outdated), Err(ChangeRefusal::ApplicationChanged));
     assert_eq!(leader.web().holder(), Some(NodeId(1)));
 }
 
@@ -371,7 +375,7 @@ fn leaves_only_for_a_better_machine(with_fault: fn(bool, Report) -> Report) {
 fn an_older_version_does_not_follow_a_newer_one() {
     cov_mark::check!(older_version_gets_no_grant);
     let with = |node, version: &str| Report {
-        guard: Guard { version: Some(version.into()), is_preferred: false },
+        guard: GuardInfo { version: Some(version.into()), is_preferred: false },
         ..idle(node)
     };
     let mut leader = Leader::new();
@@ -385,7 +389,7 @@ fn an_older_version_does_not_follow_a_newer_one() {
 #[test]
 fn an_application_returns_to_the_preferred_node_unless_an_operator_moved_it() {
     let preferred = |last| Report {
-        guard: Guard { version: None, is_preferred: true },
+        guard: GuardInfo { version: None, is_preferred: true },
         ..ended(2, last, None)
     };
     let mut leader = Leader::new();
@@ -416,7 +420,8 @@ fn only_a_fault_moves_an_application_that_would_leave_data_behind() {
     let run = |leader: &mut Leader, holder: &Report| {
         for _ in 0..15 {
             leader.hear(holder.clone());
-            leader.hear(Report { guard: Guard { version: None, is_preferred: true }, ..idle(2) });
+            leader
+                .hear(Report { guard: GuardInfo { version: None, is_preferred: true }, ..idle(2) });
             leader.pass(1000);
         }
         leader.web().state()
@@ -523,7 +528,7 @@ fn a_drained_node_is_the_last_resort() {
 #[test]
 fn only_a_fault_moves_an_application_to_a_drained_node() {
     let (mut leader, epoch) = beside_a_drained_node(2);
-    let guard = Guard { version: None, is_preferred: true };
+    let guard = GuardInfo { version: None, is_preferred: true };
     let run = |leader: &mut Leader, has_disk_fault| {
         for _ in 0..30 {
             leader.hear(Report { has_disk_fault, ..running(2, epoch) });

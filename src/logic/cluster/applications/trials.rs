@@ -83,7 +83,7 @@ impl Trials {
 /// Returns why a release that is on trial gets no further grant, or `None` if it may get one.
 pub(super) fn failure(operation: &Operation, application: &Application) -> Option<String> {
     let is_lost =
-        application.grants >= operation.grant_count_at_approval.saturating_add(GRANTS_MAX);
+        application.grant_count >= operation.grant_count_at_approval.saturating_add(GRANTS_MAX);
     let reported = application.last_failure.as_ref().map(|(_, why)| why.clone());
     reported.or_else(|| is_lost.then(|| "its machines keep losing their leases".to_owned()))
 }

@@ -65,7 +65,7 @@ pub struct ReceivedBatches {
 impl ReceivedBatches {
     /// Follows a command that the log has accepted as the entry `index`.
     pub fn apply(&mut self, index: u64, command: &Command) {
-        if let Some(commit) = command.commit().filter(|commit| commit.database.is_tree()) {
+        if let Some(commit) = command.single_commit().filter(|commit| commit.database.is_tree()) {
             self.logged_tree_txid = commit.new.txid.0;
         }
         if let Some(batch) = command.batch() {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::cluster::applications::{ApplicationChange, Guard, Step};
+use crate::cluster::applications::{ApplicationChange, GuardInfo, Step};
 use crate::cluster::{Change, Command, Commit, Effect, Payload, Refusal, State};
 use litefs_py_base::applications::ApplicationOptions;
 use litefs_py_base::{Boot, Checksum, DatabaseName, EntryId, Position, TransactionId, Txid};
@@ -22,7 +22,7 @@ impl Log {
             proxy_protocol: false,
             keep_running: false,
         }));
-        log.take(Step::Join(NodeId(1), Guard { version: None, is_preferred: false }));
+        log.take(Step::Join(NodeId(1), GuardInfo { version: None, is_preferred: false }));
         log.grant();
         log
     }
@@ -39,7 +39,7 @@ impl Log {
         let base = self.state.applications().get("web").map_or(0, |web| web.index);
         let change =
             Change::Application(ApplicationChange::Step { name: "web".into(), base, step });
-        self.state.change(self.next(), &change).unwrap();
+        self.state.apply_change(self.next(), &change).unwrap();
     }
 
     fn grant(&mut self) {
@@ -48,7 +48,7 @@ impl Log {
     }
 
     fn apply(&mut self, command: &Command) -> Option<Refusal> {
-        match self.state.apply(self.next(), command) {
+        match self.state.apply_command(self.next(), command) {
             Effect::Refused(refusal) => Some(refusal),
             _ => None,
         }

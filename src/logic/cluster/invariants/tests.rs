@@ -59,10 +59,10 @@ fn txid_monotonic_sees_a_step_back_and_a_change_without_an_entry() {
     let entry = |index| EntryId { term: 1, index };
     let mut one = State::default();
     let first = commit(1, None, 0);
-    one.apply(entry(1), &first);
+    one.apply_command(entry(1), &first);
     let mut two = one.clone();
     let second = commit(2, Some(1), 1);
-    two.apply(entry(2), &second);
+    two.apply_command(entry(2), &second);
 
     let mut check = TxidMonotonic::default();
     check.observe(&step(1, 1, &first, accepted(1), &one)).unwrap();

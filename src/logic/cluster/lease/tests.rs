@@ -8,7 +8,7 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 
 fn choose(node: NodeId) -> LeaseChange {
-    LeaseChange::Choose { node, asked: None }
+    LeaseChange::Choose { node, requested_by: None }
 }
 
 fn acquire(node: NodeId, session: &str, now_ms: u64) -> LeaseChange {
@@ -27,22 +27,22 @@ fn done(lease: &mut Lease, change: &LeaseChange) {
 #[test]
 fn only_the_chosen_node_takes_a_free_lease() {
     let mut lease = Lease::default();
-    assert_eq!(lease.change(&acquire(A, "s", 1)), Err(Refused::NotChosen));
+    assert_eq!(lease.change(&acquire(A, "s", 1)), Err(ChangeRefusal::NotChosen));
     done(&mut lease, &choose(A));
-    assert_eq!(lease.change(&acquire(B, "t", 1)), Err(Refused::NotChosen));
+    assert_eq!(lease.change(&acquire(B, "t", 1)), Err(ChangeRefusal::NotChosen));
     done(&mut lease, &acquire(A, "s", 1));
-    assert_eq!(lease.holder().unwrap().tenure, 1);
+    assert_eq!(lease.holder().unwrap().period_number, 1);
     // Repeating the request changes nothing, but a different session of the same node is refused.
     done(&mut lease, &acquire(A, "s", 2));
     assert_eq!(lease.primary_count(), 1);
-    assert_eq!(lease.change(&acquire(A, "u", 3)), Err(Refused::LeaseHeld));
+    assert_eq!(lease.change(&acquire(A, "u", 3)), Err(ChangeRefusal::LeaseHeld));
     done(&mut lease, &choose(B));
-    assert_eq!(lease.change(&acquire(B, "t", 3)), Err(Refused::LeaseHeld));
-    assert_eq!(lease.change(&end(A, "t", SessionEnd::Died, 4)), Err(Refused::SessionUnknown));
+    assert_eq!(lease.change(&acquire(B, "t", 3)), Err(ChangeRefusal::LeaseHeld));
+    assert_eq!(lease.change(&end(A, "t", SessionEnd::Died, 4)), Err(ChangeRefusal::SessionUnknown));
     done(&mut lease, &end(A, "s", SessionEnd::Died, 5));
     // After the lease has ended, nobody gets it until a node is chosen.
-    assert_eq!(lease.change(&acquire(A, "u", 6)), Err(Refused::NotChosen));
-    assert_eq!(lease.change(&acquire(B, "t", 6)), Err(Refused::NotChosen));
+    assert_eq!(lease.change(&acquire(A, "u", 6)), Err(ChangeRefusal::NotChosen));
+    assert_eq!(lease.change(&acquire(B, "t", 6)), Err(ChangeRefusal::NotChosen));
     done(&mut lease, &choose(B));
     done(&mut lease, &acquire(B, "t", 9));
     let last = lease.history().back().unwrap();
@@ -55,15 +55,15 @@ fn a_session_is_handed_over() {
     let mut lease = Lease::default();
     done(&mut lease, &choose(A));
     done(&mut lease, &acquire(A, "s", 1));
-    done(&mut lease, &LeaseChange::Choose { node: B, asked: Some("n1".into()) });
+    done(&mut lease, &LeaseChange::Choose { node: B, requested_by: Some("n1".into()) });
     done(&mut lease, &acquire(B, "s", 2));
     assert_eq!(lease.holder().unwrap().node, B);
     let last = lease.history().back().unwrap();
-    assert_eq!((last.cause(), last.asked.as_deref()), (Cause::Switchover, Some("n1")));
+    assert_eq!((last.cause(), last.requested_by.as_deref()), (Cause::Switchover, Some("n1")));
     assert_eq!((last.before, last.vacant_ms), (Some(A), 0));
     // The previous holder no longer counts, and ending its session does not affect the new holder.
     assert!(!lease.is_free_for(A, "t"));
-    assert_eq!(lease.change(&end(A, "s", SessionEnd::Died, 3)), Err(Refused::SessionUnknown));
+    assert_eq!(lease.change(&end(A, "s", SessionEnd::Died, 3)), Err(ChangeRefusal::SessionUnknown));
     assert_eq!(lease.holder().unwrap().node, B);
     done(&mut lease, &end(B, "s", SessionEnd::Died, 4));
 }
@@ -74,9 +74,9 @@ fn the_first_id_of_the_cluster_stays() {
     let id = |id: &str| LeaseChange::Identify { cluster_id: id.into() };
     done(&mut lease, &id("LFSC1"));
     done(&mut lease, &id("LFSC1"));
-    assert_eq!(lease.change(&id("LFSC2")), Err(Refused::OtherCluster));
+    assert_eq!(lease.change(&id("LFSC2")), Err(ChangeRefusal::OtherCluster));
     assert_eq!(lease.cluster_id(), Some("LFSC1"));
-    assert_eq!(lease.change(&id(&"x".repeat(257))), Err(Refused::TooLong));
+    assert_eq!(lease.change(&id(&"x".repeat(257))), Err(ChangeRefusal::TooLong));
 }
 
 fn changes() -> impl Strategy<Value = LeaseChange> {
@@ -85,7 +85,7 @@ fn changes() -> impl Strategy<Value = LeaseChange> {
     prop_oneof![
         (node.clone(), any::<bool>()).prop_map(|(node, asked)| LeaseChange::Choose {
             node,
-            asked: asked.then(|| "n1".to_owned())
+            requested_by: asked.then(|| "n1".to_owned())
         }),
         (node.clone(), session.clone(), 0..99_u64)
             .prop_map(|(node, session, now)| acquire(node, &session, now)),

@@ -9,7 +9,7 @@ fn token(id: &str, expires: u64) -> Change {
         id: id.into(),
         secret_sha256: SECRET,
         expires,
-        part: IntendedRole::Voter,
+        role: IntendedRole::Voter,
         now: 1000,
     }
 }
@@ -26,25 +26,28 @@ fn admit(token: &str, node: u64, name: &str, now: u64) -> Change {
 }
 
 fn register(node: u64, name: &str, part: IntendedRole) -> Change {
-    let record = Node { name: name.into(), address: "h:1".into(), part };
+    let record = Node { name: name.into(), address: "h:1".into(), role: part };
     Change::Register { node: NodeId(node), record }
 }
 
 #[test]
 fn a_token_lets_one_node_in() {
     let mut registry = Registry::default();
-    assert_eq!(registry.change(&admit("a", 4, "n4", 1000)), Err(Refused::TokenUnknown));
+    assert_eq!(registry.change(&admit("a", 4, "n4", 1000)), Err(ChangeRefusal::TokenUnknown));
     registry.change(&token("a", 1100)).unwrap();
-    assert_eq!(registry.change(&token("a", 1200)), Err(Refused::TokenExists));
+    assert_eq!(registry.change(&token("a", 1200)), Err(ChangeRefusal::TokenExists));
     let before = registry.clone();
-    assert_eq!(registry.change(&admit("a", 4, "n4", 1100)), Err(Refused::TokenExpired));
+    assert_eq!(registry.change(&admit("a", 4, "n4", 1100)), Err(ChangeRefusal::TokenExpired));
     assert_eq!(registry, before, "a refused change changes nothing");
     registry.change(&admit("a", 4, "n4", 1099)).unwrap();
     assert_eq!(registry.intended_role(NodeId(4)), Some(IntendedRole::Voter));
     let used = TokenState::Used { node: NodeId(4), key_sha256: KEY };
     assert_eq!(registry.tokens()["a"].state, used);
-    assert_eq!(registry.change(&admit("a", 5, "n5", 1099)), Err(Refused::TokenUsed));
-    assert_eq!(registry.change(&Change::RevokeToken { id: "a".into() }), Err(Refused::TokenUsed));
+    assert_eq!(registry.change(&admit("a", 5, "n5", 1099)), Err(ChangeRefusal::TokenUsed));
+    assert_eq!(
+        registry.change(&Change::RevokeToken { id: "a".into() }),
+        Err(ChangeRefusal::TokenUsed)
+    );
 }
 
 #[test]
@@ -53,9 +56,9 @@ fn a_revoked_token_lets_nobody_in() {
     registry.change(&token("a", 1100)).unwrap();
     registry.change(&Change::RevokeToken { id: "a".into() }).unwrap();
     registry.change(&Change::RevokeToken { id: "a".into() }).unwrap();
-    assert_eq!(registry.change(&admit("a", 4, "n4", 1000)), Err(Refused::TokenRevoked));
+    assert_eq!(registry.change(&admit("a", 4, "n4", 1000)), Err(ChangeRefusal::TokenRevoked));
     let unknown = registry.change(&Change::RevokeToken { id: "b".into() });
-    assert_eq!(unknown, Err(Refused::TokenUnknown));
+    assert_eq!(unknown, Err(ChangeRefusal::TokenUnknown));
 }
 
 #[test]
@@ -65,15 +68,18 @@ fn names_and_numbers_are_given_once() {
         registry.change(&token(id, 1100)).unwrap();
     }
     registry.change(&admit("a", 4, "n4", 1000)).unwrap();
-    assert_eq!(registry.change(&admit("b", 5, "N4", 1000)), Err(Refused::NameTaken));
-    assert_eq!(registry.change(&admit("b", 4, "n5", 1000)), Err(Refused::NumberTaken));
+    assert_eq!(registry.change(&admit("b", 5, "N4", 1000)), Err(ChangeRefusal::NameTaken));
+    assert_eq!(registry.change(&admit("b", 4, "n5", 1000)), Err(ChangeRefusal::NumberTaken));
     // A token stays unused if the join was refused.
     registry.change(&admit("b", 5, "n5", 1000)).unwrap();
     registry.change(&register(5, "n5", IntendedRole::Removed)).unwrap();
-    assert_eq!(registry.change(&register(5, "n5", IntendedRole::Voter)), Err(Refused::NumberTaken));
+    assert_eq!(
+        registry.change(&register(5, "n5", IntendedRole::Voter)),
+        Err(ChangeRefusal::NumberTaken)
+    );
     // The name can be used again, but the number cannot.
     registry.change(&admit("c", 6, "n5", 1000)).unwrap();
-    assert_eq!(registry.change(&admit("d", 5, "n9", 1000)), Err(Refused::NumberTaken));
+    assert_eq!(registry.change(&admit("d", 5, "n9", 1000)), Err(ChangeRefusal::NumberTaken));
     assert_eq!(registry.next_number(&BTreeSet::from([NodeId(2)])), NodeId(7));
     assert_eq!(registry.next_number(&BTreeSet::from([NodeId(20)])), NodeId(21));
 }
@@ -85,12 +91,13 @@ fn expired_tokens_are_forgotten_and_the_number_of_tokens_is_limited() {
     for number in 1..TOKENS_MAX {
         registry.change(&token(&number.to_string(), 5000)).unwrap();
     }
-    assert_eq!(registry.change(&token("more", 5000)), Err(Refused::TooManyTokens));
-    let Change::CreateToken { id, secret_sha256, expires, part, .. } = token("more", 5000) else {
+    assert_eq!(registry.change(&token("more", 5000)), Err(ChangeRefusal::TooManyTokens));
+    let Change::CreateToken { id, secret_sha256, expires, role: part, .. } = token("more", 5000)
+    else {
         unreachable!()
     };
     let now = 1100 + TOKEN_RETENTION_SECS;
-    registry.change(&Change::CreateToken { id, secret_sha256, expires, part, now }).unwrap();
+    registry.change(&Change::CreateToken { id, secret_sha256, expires, role: part, now }).unwrap();
     assert!(!registry.tokens().contains_key("old"));
 }
 

@@ -48,14 +48,14 @@ fn accepted(incarnation: u64, index: u64) -> Effect {
 /// A state in which database 0 was created by entry 5 and stands at TXID 1.
 fn with_a_database() -> State {
     let mut state = State::default();
-    let effect = state.apply(entry(5), &Command::Commit(transaction(1, None, 0)));
+    let effect = state.apply_command(entry(5), &Command::Commit(transaction(1, None, 0)));
     assert_eq!(effect, accepted(5, 5));
     state
 }
 
 fn refused(mut state: State, commit: Commit) -> Refusal {
     let databases = state.databases.clone();
-    let effect = state.apply(entry(6), &Command::Commit(commit));
+    let effect = state.apply_command(entry(6), &Command::Commit(commit));
     assert_eq!(state.databases, databases, "a refused transaction changes nothing");
     match effect {
         Effect::Refused(refusal) => refusal,
@@ -66,7 +66,7 @@ fn refused(mut state: State, commit: Commit) -> Refusal {
 #[test]
 fn a_database_is_created_grows_and_is_deleted() {
     let mut state = with_a_database();
-    let effect = state.apply(entry(6), &Command::Commit(transaction(2, Some(5), 1)));
+    let effect = state.apply_command(entry(6), &Command::Commit(transaction(2, Some(5), 1)));
     assert_eq!(effect, accepted(5, 6));
     let database = state.database(&name(0)).unwrap();
     assert_eq!(database.position, position(2, 7));
@@ -77,15 +77,15 @@ fn a_database_is_created_grows_and_is_deleted() {
         database: name(0),
         incarnation: Incarnation(incarnation),
     };
-    assert_eq!(state.apply(entry(7), &delete(3, 4)), Effect::Refused(Refusal::Incarnation));
-    assert_eq!(state.apply(entry(8), &delete(4, 5)), accepted(5, 8));
+    assert_eq!(state.apply_command(entry(7), &delete(3, 4)), Effect::Refused(Refusal::Incarnation));
+    assert_eq!(state.apply_command(entry(8), &delete(4, 5)), accepted(5, 8));
     assert_eq!(state.database(&name(0)), None);
-    assert_eq!(state.apply(entry(9), &delete(5, 5)), Effect::Refused(Refusal::Incarnation));
+    assert_eq!(state.apply_command(entry(9), &delete(5, 5)), Effect::Refused(Refusal::Incarnation));
 
     let anew = Command::Commit(transaction(6, None, 0));
-    assert_eq!(state.apply(entry(10), &anew), accepted(10, 10), "another life of the name");
+    assert_eq!(state.apply_command(entry(10), &anew), accepted(10, 10), "another life of the name");
     let late = Command::Commit(transaction(7, Some(5), 1));
-    assert_eq!(state.apply(entry(11), &late), Effect::Refused(Refusal::Incarnation));
+    assert_eq!(state.apply_command(entry(11), &late), Effect::Refused(Refusal::Incarnation));
     assert_eq!(state.applied(), entry(11));
 }
 
@@ -94,15 +94,15 @@ fn a_database_is_created_grows_and_is_deleted() {
 fn a_conditional_delete_is_refused_if_the_database_has_changed() {
     cov_mark::check!(outdated_delete_is_refused);
     let mut state = with_a_database();
-    state.apply(entry(6), &Command::Commit(transaction(2, Some(5), 1)));
+    state.apply_command(entry(6), &Command::Commit(transaction(2, Some(5), 1)));
     let at = |txid| Command::DeleteAt {
         id: id(2, txid),
         database: name(0),
         incarnation: Incarnation(5),
         base: position(txid, 7),
     };
-    assert_eq!(state.apply(entry(7), &at(1)), Effect::Refused(Refusal::Base));
-    assert_eq!(state.apply(entry(8), &at(2)), accepted(5, 8));
+    assert_eq!(state.apply_command(entry(7), &at(1)), Effect::Refused(Refusal::Base));
+    assert_eq!(state.apply_command(entry(8), &at(2)), accepted(5, 8));
 }
 
 #[test]
@@ -141,13 +141,16 @@ fn a_page_size_changes_before_its_transaction() {
     let resize = |base| {
         let database = name(0);
         let incarnation = Incarnation(5);
-        Change::Resize(Resize { database, incarnation, base, page_size: 512 })
+        Change::SetPageSize(Resize { database, incarnation, base, page_size: 512 })
     };
-    assert_eq!(state.change(entry(6), &resize(position(0, 7))), Err(Refused::DatabaseChanged));
-    assert_eq!(state.change(entry(7), &resize(position(1, 7))), Ok(()));
+    assert_eq!(
+        state.apply_change(entry(6), &resize(position(0, 7))),
+        Err(ChangeRefusal::DatabaseChanged)
+    );
+    assert_eq!(state.apply_change(entry(7), &resize(position(1, 7))), Ok(()));
     let small = Commit { page_size: 512, ..transaction(2, Some(5), 1) };
     assert_eq!(refused(state.clone(), transaction(2, Some(5), 1)), Refusal::PageSize);
-    assert_eq!(state.apply(entry(8), &Command::Commit(small)), accepted(5, 8));
+    assert_eq!(state.apply_command(entry(8), &Command::Commit(small)), accepted(5, 8));
 }
 
 #[test]
@@ -170,14 +173,14 @@ fn a_transaction_is_identified_only_by_its_id() {
     let before = state.databases.clone();
     let verdict = Verdict::Accepted { incarnation: Incarnation(5), index: 5 };
     for again in [transaction(1, None, 0), transaction(1, Some(5), 1)] {
-        let effect = state.apply(entry(6), &Command::Commit(again));
+        let effect = state.apply_command(entry(6), &Command::Commit(again));
         assert_eq!(effect, Effect::Duplicate(verdict));
     }
     assert_eq!(state.databases, before);
     let other = Command::Commit(transaction(2, None, 0));
-    assert_eq!(state.apply(entry(7), &other), Effect::Refused(Refusal::Exists));
+    assert_eq!(state.apply_command(entry(7), &other), Effect::Refused(Refusal::Exists));
     assert_eq!(
-        state.apply(entry(8), &other),
+        state.apply_command(entry(8), &other),
         Effect::Duplicate(Verdict::Refused(Refusal::Exists)),
         "a refusal stands as well"
     );
@@ -189,12 +192,12 @@ fn abandoning_settles_a_transaction() {
     let mut state = with_a_database();
     let abandon = |sequence| Command::Abandon { id: id(1, sequence) };
     let verdict = Verdict::Accepted { incarnation: Incarnation(5), index: 5 };
-    assert_eq!(state.apply(entry(6), &abandon(1)), Effect::Duplicate(verdict));
+    assert_eq!(state.apply_command(entry(6), &abandon(1)), Effect::Duplicate(verdict));
     assert_eq!(state.verdict(id(1, 2)), None);
-    assert_eq!(state.apply(entry(7), &abandon(2)), Effect::Refused(Refusal::Abandoned));
+    assert_eq!(state.apply_command(entry(7), &abandon(2)), Effect::Refused(Refusal::Abandoned));
     let late = Command::Commit(transaction(2, Some(5), 1));
     let verdict = Verdict::Refused(Refusal::Abandoned);
-    assert_eq!(state.apply(entry(8), &late), Effect::Duplicate(verdict));
+    assert_eq!(state.apply_command(entry(8), &late), Effect::Duplicate(verdict));
     assert_eq!(state.verdict(id(1, 2)), Some(verdict));
     assert_eq!(state.database(&name(0)).unwrap().position, position(1, 7));
 }
@@ -205,13 +208,13 @@ fn a_forgotten_transaction_is_not_applied_again() {
     let mut index = 5;
     for sequence in 2..=KEPT_VERDICTS as u64 + 1 {
         index += 1;
-        state.apply(entry(index), &Command::Abandon { id: id(1, sequence) });
+        state.apply_command(entry(index), &Command::Abandon { id: id(1, sequence) });
     }
     let delete = Command::Delete { id: id(2, 1), database: name(0), incarnation: Incarnation(5) };
-    state.apply(entry(index + 1), &delete);
+    state.apply_command(entry(index + 1), &delete);
     let creation = Command::Commit(transaction(1, None, 0));
     for _ in 0..2 {
-        let effect = state.apply(entry(index + 2), &creation);
+        let effect = state.apply_command(entry(index + 2), &creation);
         assert_eq!(effect, Effect::Refused(Refusal::Forgotten));
         assert_eq!(state.database(&name(0)), None);
     }
@@ -290,7 +293,7 @@ proptest! {
         for (index, draft) in (1..).zip(&drafts) {
             let command = draft.command(&one);
             for (node, state) in [(1, &mut one), (2, &mut other)] {
-                let effect = state.apply(entry(index), &command);
+                let effect = state.apply_command(entry(index), &command);
                 let step = Step {
                     node: NodeId(node),
                     entry: entry(index),
@@ -317,8 +320,8 @@ fn a_bundle_is_accepted_whole_and_only_in_its_epoch() {
         ..transaction(sequence, incarnation, base)
     };
     let mut state = State::default();
-    state.apply(entry(1), &Command::Commit(of("a.db", 1, None, 0)));
-    state.apply(entry(2), &Command::Commit(of("b.db", 2, None, 0)));
+    state.apply_command(entry(1), &Command::Commit(of("a.db", 1, None, 0)));
+    state.apply_command(entry(2), &Command::Commit(of("b.db", 2, None, 0)));
     let options = litefs_py_base::applications::ApplicationOptions {
         directory: "web".into(),
         address: None,
@@ -329,12 +332,15 @@ fn a_bundle_is_accepted_whole_and_only_in_its_epoch() {
     };
     for (index, base, step) in [(3, 0, Step::Configure(options)), (4, 3, Step::Grant(id(1, 3)))] {
         let change = ApplicationChange::Step { name: "web".into(), base, step };
-        state.change(entry(index), &Change::Application(change)).unwrap();
+        state.apply_change(entry(index), &Change::Application(change)).unwrap();
     }
     let txids_after = |epoch, second_base| {
         let commits = vec![of("a.db", 4, Some(1), 1), of("b.db", 4, Some(2), second_base)];
         let mut state = state.clone();
-        state.apply(entry(5), &Command::Bundle { id: id(1, 4), epoch, batch: None, commits });
+        state.apply_command(
+            entry(5),
+            &Command::Bundle { id: id(1, 4), epoch, batch: None, commits },
+        );
         state.databases().map(|(_, it)| it.position.txid.0).collect::<Vec<_>>()
     };
     assert_eq!(txids_after(4, 1), [2, 2]);
@@ -343,7 +349,7 @@ fn a_bundle_is_accepted_whole_and_only_in_its_epoch() {
 }
 
 fn raised(imported: crate::cluster::Imported) -> Change {
-    Change::Raise { version: ClusterVersion::V5, imported: imported.into() }
+    Change::RaiseVersion { version: ClusterVersion::V5, imported: imported.into() }
 }
 
 #[test]
@@ -351,13 +357,13 @@ fn of_two_approvals_on_the_same_revision_only_the_first_counts() {
     cov_mark::check!(stale_approval_is_refused);
     let mut state = State::default();
     let at = EntryId::default();
-    state.change(at, &raised(crate::cluster::Imported::default())).unwrap();
+    state.apply_change(at, &raised(crate::cluster::Imported::default())).unwrap();
     let approval = |revision, id: &str| Approval { revision, definition: Some(id.to_owned()) };
     let mut approve =
-        |approval| state.change(at, &Change::Approve { name: "web".into(), approval });
+        |approval| state.apply_change(at, &Change::Approve { name: "web".into(), approval });
     assert_eq!(approve(approval(1, "a")), Ok(()));
     for late in [approval(1, "b"), approval(3, "b"), approval(0, "b")] {
-        assert_eq!(approve(late), Err(Refused::ApplicationChanged));
+        assert_eq!(approve(late), Err(ChangeRefusal::ApplicationChanged));
     }
     assert_eq!(state.approvals()["web"], approval(1, "a"));
 }
@@ -373,15 +379,15 @@ fn the_files_are_imported_once_before_any_change_of_them_and_all_of_it_is_stored
     let changes = [
         raised(imported.clone()),
         Change::Cursors([("a".to_owned(), 9)].into()),
-        Change::Claims(BackupClaims::from_claim(claim)),
+        Change::AddBackupClaims(BackupClaims::from_claim(claim)),
         Change::Settings([("webhooks".to_owned(), "null".to_owned())].into()),
         raised(imported),
-        Change::Raise { version: ClusterVersion(6), imported: Box::default() },
+        Change::RaiseVersion { version: ClusterVersion(6), imported: Box::default() },
     ];
     let needed: Vec<_> = changes.iter().map(|change| change.needed_version().0).collect();
     assert_eq!(needed, [4, 5, 5, 5, 4, 4]);
     for (index, change) in (1..).zip(&changes) {
-        state.change(EntryId { term: 1, index }, change).unwrap();
+        state.apply_change(EntryId { term: 1, index }, change).unwrap();
     }
     let state = State::decode(&state.encode()).unwrap();
     assert_eq!(state.cursors().values().collect::<Vec<_>>(), [&9, &4]);

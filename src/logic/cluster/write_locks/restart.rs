@@ -21,12 +21,10 @@ use litefs_py_base::{Boot, DatabaseName, NodeId};
 
 /// The `grace` of [`WriteLocks::handle_daemon_exit`] for a planned restart. A busy machine needs more than a second to
 /// start the next daemon, and other writers usually have a busy timeout of 5 s.
-// RENAME RETURN_TIME -> PLANNED_RESTART_GRACE
-pub const RETURN_TIME: Duration = Duration::from_secs(4);
+pub const PLANNED_RESTART_GRACE: Duration = Duration::from_secs(4);
 
 /// The `grace` after a crash. Including the election, writers on other nodes wait for less than half a second.
-// RENAME CRASH_RETURN_TIME -> CRASH_RESTART_GRACE
-pub const CRASH_RETURN_TIME: Duration = Duration::from_millis(400);
+pub const CRASH_RESTART_GRACE: Duration = Duration::from_millis(400);
 
 impl Ticket {
     /// Stands for the ticket of a lock that the previous leader may have granted to itself. Only that node knows the
@@ -88,8 +86,7 @@ impl WriteLocks {
 
     /// Whether this node's next daemon should be asked for its locks.
     #[must_use]
-    // RENAME awaits_return_of -> awaits_restart_of
-    pub fn awaits_return_of(&self, node: NodeId) -> bool {
+    pub fn awaits_restart_of(&self, node: NodeId) -> bool {
         let mut holders = self.locks.values().filter_map(|lock| lock.holder);
         self.unreported_restarts.contains_key(&node)
             || holders.any(|holder| holder.node == node && holder.restart_deadline.is_some())

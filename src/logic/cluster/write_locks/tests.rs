@@ -224,10 +224,10 @@ fn a_lock_survives_a_restart_of_its_node() {
     ask(&mut locks, 0, 1, 1);
     assert_eq!(locks.handle_daemon_exit(ms(1), NodeId(1), Duration::from_secs(1)), []);
     assert_eq!(ask(&mut locks, 2, 2, 1), [], "nobody is there to be asked for it");
-    assert!(locks.awaits_return_of(NodeId(1)));
+    assert!(locks.awaits_restart_of(NodeId(1)));
     let returned = locks.handle_report_after_restart(ms(300), NodeId(1), &held(1));
     assert_eq!((returned.lost, returned.actions), (vec![], vec![recall(1, 1)]));
-    assert!(!locks.awaits_return_of(NodeId(1)));
+    assert!(!locks.awaits_restart_of(NodeId(1)));
     assert_eq!(release(&mut locks, 301, 1, 1), [grant(2, 1)]);
 }
 
@@ -259,7 +259,7 @@ fn after_the_death_of_the_leader() -> WriteLocks {
     locks.handle_daemon_exit(ms(0), NodeId(1), Duration::from_secs(1));
     locks.note_first_entry_applied(ms(0));
     locks.handle_report(ms(1), NodeId(2), &[]);
-    assert!(locks.is_open() && locks.awaits_return_of(NodeId(1)));
+    assert!(locks.is_open() && locks.awaits_restart_of(NodeId(1)));
     locks
 }
 
@@ -312,6 +312,6 @@ fn a_lock_waits_only_as_long_as_its_node_has_asked_for() {
     ask(&mut locks, 0, 2, 1);
     assert_eq!(locks.handle_daemon_exit(ms(1), NodeId(1), Duration::ZERO), [grant(2, 1)]);
     ask(&mut locks, 2, 3, 1);
-    locks.handle_daemon_exit(ms(10), NodeId(2), crate::cluster::CRASH_RETURN_TIME);
+    locks.handle_daemon_exit(ms(10), NodeId(2), crate::cluster::CRASH_RESTART_GRACE);
     assert_eq!(locks.tick(ms(460)), [grant(3, 1)]);
 }

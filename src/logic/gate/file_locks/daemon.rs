@@ -120,7 +120,7 @@ impl FileLocks {
 
     /// Whether [`Self::keep_tail`] would succeed, which it does unless a checkpoint is running.
     pub(in crate::gate) fn may_keep_tail(&self) -> bool {
-        self.shm.get_lock(TAIL_KEEPER, byte(locks::CKPT), LockKind::Exclusive).is_none()
+        self.shm.find_conflict(TAIL_KEEPER, byte(locks::CKPT), LockKind::Exclusive).is_none()
     }
 
     /// Takes the checkpoint lock to protect the *tail* of the WAL: the frames of commits that have returned to their

@@ -51,8 +51,7 @@ impl FileLocks {
     }
 
     /// Whether the daemon is reading in spite of an application's exclusive use.
-    // RENAME is_read_beside -> daemon_reads_during_exclusive_use
-    pub fn is_read_beside(&self) -> bool {
+    pub fn daemon_reads_during_exclusive_use(&self) -> bool {
         !self.daemon_read_locks.is_empty()
     }
 
@@ -75,8 +74,8 @@ impl FileLocks {
         request: LockRequest,
     ) -> Option<LockOwner> {
         let owner = LockOwner::App(request.owner);
-        let on_database = self.database.get_lock(owner, WHOLE_DATABASE, LockKind::Exclusive);
-        let on_shm = || self.shm.get_lock(owner, SHM_LOCK_BYTES, LockKind::Exclusive);
+        let on_database = self.database.find_conflict(owner, WHOLE_DATABASE, LockKind::Exclusive);
+        let on_shm = || self.shm.find_conflict(owner, SHM_LOCK_BYTES, LockKind::Exclusive);
         on_database.or_else(on_shm).map(|held| held.owner)
     }
 

@@ -136,7 +136,7 @@ proptest! {
                 Step::Get(owner, first, last, kind) => {
                     let range = bytes_of(first, last);
                     let conflict = model.get_lock(owner, first, last, kind);
-                    prop_assert_eq!(table.get_lock(owner, range, kind), conflict);
+                    prop_assert_eq!(table.find_conflict(owner, range, kind), conflict);
                     // `OWNERS` is the number of an owner that holds nothing. Only an exclusive lock refuses that owner
                     // a shared lock, and any lock refuses it an exclusive one.
                     let exclusive = model.get_lock(OWNERS, first, last, Shared);

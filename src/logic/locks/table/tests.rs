@@ -62,7 +62,7 @@ fn the_first_conflicting_lock_is_reported_with_its_whole_range() {
     table.set(3, 20, 30, Exclusive);
     table.set(2, 8, 12, Shared);
     table.set(1, 0, 9, Shared);
-    let get = |owner, start, end, kind| table.0.get_lock(owner, range(start, end), kind);
+    let get = |owner, start, end, kind| table.0.find_conflict(owner, range(start, end), kind);
     assert_eq!(get(9, 9, 40, Exclusive), Some(lock(1, 0, 9, Shared)));
     assert_eq!(get(1, 9, 40, Exclusive), Some(lock(2, 8, 12, Shared)));
     assert_eq!(get(9, 0, 40, Shared), Some(lock(3, 20, 30, Exclusive)));

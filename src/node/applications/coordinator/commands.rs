@@ -23,7 +23,7 @@ use litefs_py_logic::cluster::applications::{
     Application, ApplicationChange, Applications, Conflict, Goal, OperationConflict, OperationStep,
     Scheduler, Step,
 };
-use litefs_py_logic::cluster::{Change, Refused};
+use litefs_py_logic::cluster::{Change, ChangeRefusal};
 use litefs_py_members::ChangeFailure;
 
 /// How long a requested move waits for a listed standby to be ready. It leaves time for the commit within the request.
@@ -195,7 +195,7 @@ impl Coordinator {
             );
             match proposal.await {
                 // Another change came first, so check the step again.
-                Err(ChangeFailure::Refused(Refused::ApplicationChanged)) => {}
+                Err(ChangeFailure::Refused(ChangeRefusal::ApplicationChanged)) => {}
                 proposed => return Ok(ChangeCommitted::Done { index: proposed? }),
             }
         }

@@ -107,7 +107,7 @@ impl Coordinator {
 
     /// Finds a member of the cluster by its name.
     pub fn member(&self, name: &str) -> Result<NodeId> {
-        self.context.peers.known().by_name(name).ok_or_else(|| {
+        self.context.peers.member_list().by_name(name).ok_or_else(|| {
             ApplicationError::Refused(format!(
                 "there is no member {name:?}; litefs-py member list shows them"
             ))

@@ -81,7 +81,7 @@ impl Guards {
         // Transactions with a lower id may have come through a handle that is now fenced.
         let first_unfenced_transaction =
             tokio::task::spawn_blocking(fence).await.map_err(|error| unavailable(&error))??;
-        Ok(Some(FenceConfirmation { index, first: first_unfenced_transaction }))
+        Ok(Some(FenceConfirmation { index, first_transaction: first_unfenced_transaction }))
     }
 
     /// Returns the preparation of the directory for `epoch`, and creates it at the first call. It waits until this node

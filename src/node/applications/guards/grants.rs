@@ -21,7 +21,7 @@ use super::{CATCH_UP_TIMEOUT, Guards, Result};
 use crate::applications::messages::{ReportOutcome, keeps_changing, unavailable};
 use litefs_py_base::ClusterVersion;
 use litefs_py_base::applications::{GuardAnswer, GuardReport, InstanceReport};
-use litefs_py_logic::cluster::applications::{Guard, Report as LeaderReport};
+use litefs_py_logic::cluster::applications::{GuardInfo, Report as LeaderReport};
 
 /// A node that is further behind gets no grant.
 const LAG_MAX: Duration = Duration::from_secs(2);
@@ -46,7 +46,7 @@ impl Guards {
                     return Ok(self.complete_answer(&report, guard_report, answer).await);
                 }
                 ReportOutcome::Fence { index } => {
-                    report.fenced = self.fence(name, index, report_lock).await?;
+                    report.fence_confirmation = self.fence(name, index, report_lock).await?;
                 }
             }
         }
@@ -85,21 +85,21 @@ impl Guards {
             node: self.context.peers.own_id(),
             options,
             every_machine,
-            guard: Guard { version, is_preferred },
+            guard: GuardInfo { version, is_preferred },
             instance,
             is_leaving,
             is_fit,
             is_cut_off,
             has_disk_fault: disk_fault.is_some(),
             disk_steady_ms: u64::try_from(steady_for.as_millis()).unwrap_or(u64::MAX),
-            fenced: None,
+            fence_confirmation: None,
             // The applications that have to run on the same machine.
-            with: findings.map_or_default(|findings| findings.with.clone()),
+            tied_to: findings.map_or_default(|findings| findings.with.clone()),
             revision: findings.and_then(|findings| findings.revision),
             definition: findings.and_then(|findings| findings.definition.clone()),
             // A path outside the mount with data, which a move would leave behind.
             left_behind: findings.and_then(|findings| findings.left_behind.first().cloned()),
-            holds_clients: findings.is_some_and(|findings| findings.can_close_ports),
+            can_hold_back_clients: findings.is_some_and(|findings| findings.can_close_ports),
         })
     }
 

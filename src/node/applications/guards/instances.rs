@@ -42,7 +42,7 @@ impl Guards {
     pub fn instance_port(&self, name: &str, epoch: u64, port_index: usize) -> Option<InstancePort> {
         let applications = self.coordinator.applications();
         let is_ending = applications.get(name)?.is_ending_on(self.context.peers.own_id());
-        if is_ending || applications.holder_in(name, epoch).is_none() {
+        if is_ending || applications.node_of_epoch(name, epoch).is_none() {
             return None;
         }
         let ready = InstanceReport::Running { epoch, is_ready: true };

@@ -88,7 +88,7 @@ impl Backups {
         let previous = self.settings.send_replace(settings.clone());
         if previous != *settings {
             for (_, uploader) in self.uploaders.borrow().iter() {
-                uploader.set(settings.clone());
+                uploader.replace_settings(settings.clone());
             }
         }
     }

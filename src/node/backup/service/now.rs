@@ -110,7 +110,8 @@ impl Backups {
     ) -> Result<(), BackupRefusal> {
         let mut uploaders = self.uploaders.borrow().clone();
         uploaders.retain(|(target, _)| targets.iter().any(|status| status.url == target.url));
-        let requests = uploaders.iter().map(|(_, uploader)| uploader.change_name(naming.clone()));
+        let requests =
+            uploaders.iter().map(|(_, uploader)| uploader.keep_or_forget(naming.clone()));
         let answers = match tokio::time::timeout(timeout, try_join_all(requests)).await {
             Ok(Ok(answers)) if !answers.is_empty() => answers,
             // The time is up, or the uploaders have stopped.
@@ -123,7 +124,8 @@ impl Backups {
         let is_done_somewhere = answers.iter().any(Result::is_ok);
         for error in answers.into_iter().filter_map(Result::err) {
             // A name that is to be removed may be missing in some targets, as long as one has had it.
-            let is_harmless = is_done_somewhere && matches!(error, BackupError::NoName(_));
+            let is_harmless =
+                is_done_somewhere && matches!(error, BackupError::UnknownRestorePoint(_));
             if !is_harmless {
                 return Err(BackupRefusal::Failed(error.to_string()));
             }
@@ -142,10 +144,10 @@ async fn await_round(
 ) -> Result<String, BackupRefusal> {
     let is_new_round = |began: Option<Instant>| began.is_some_and(|began| began >= asked_at);
     let has_succeeded = |progress: &UploadProgress| {
-        is_new_round(progress.committed_round_began) && progress.index >= commit_index
+        is_new_round(progress.last_recorded_round_start) && progress.index >= commit_index
     };
     let has_failed = |progress: &UploadProgress| {
-        is_new_round(progress.ended_round_began) && progress.failure.is_some()
+        is_new_round(progress.last_finished_round_start) && progress.failure.is_some()
     };
     let ended = progress.wait_for(|progress| has_succeeded(progress) || has_failed(progress));
     let outcome = ended.await.map_err(leader_changed)?;

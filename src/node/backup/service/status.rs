@@ -78,9 +78,9 @@ impl Backups {
                 stored_ms,
                 restorable_from_ms,
                 claim,
-                committed_round_began: last_success,
+                last_recorded_round_start: last_success,
                 drill,
-                proven_ms,
+                last_good_drill_ms: proven_ms,
                 ..
             } = uploader.progress().borrow().clone();
             let (drill_node, drill_failure) =

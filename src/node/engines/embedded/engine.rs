@@ -136,7 +136,7 @@ impl EmbeddedEngine {
     }
 
     pub fn by_name(&self, name: &str) -> Option<NodeId> {
-        self.context.peers.known().by_name(name)
+        self.context.peers.member_list().by_name(name)
     }
 
     /// Asks another node to read its copy of a database.
@@ -156,7 +156,7 @@ impl EmbeddedEngine {
     /// leader.
     pub fn members(&self, leader: Option<NodeId>) -> Vec<MemberStatus> {
         let raft = self.context.raft.status();
-        let known = self.context.peers.known();
+        let known = self.context.peers.member_list();
         // Until a new node has a list of members from the log (`known.index`), it uses that of its configuration, in
         // which every member votes. In truth it is a learner until Raft counts it among the voters.
         let own_id = self.context.peers.own_id();
@@ -265,7 +265,7 @@ impl EmbeddedEngine {
             contradicting_databases: self
                 .context
                 .databases
-                .compare_with_log(&self.context.raft.state()),
+                .close_databases_of_other_history(&self.context.raft.state()),
             delay: self.context.databases.visibility().delay(),
             unpublished_files: files.map_or_default(|files| files.writeback.unpublished()),
             unpublished_age: files.map_or_default(|files| files.writeback.unpublished_age()),
@@ -286,7 +286,7 @@ impl EmbeddedEngine {
             bytes: transfer.total,
             done: transfer.done,
             there_before: transfer.present_at_start,
-            running_ms: u64::try_from(transfer.since.as_millis()).unwrap_or(u64::MAX),
+            running_ms: u64::try_from(transfer.elapsed.as_millis()).unwrap_or(u64::MAX),
         };
         self.context.raft.transfers().into_iter().map(progress).collect()
     }
@@ -387,7 +387,7 @@ impl EmbeddedEngine {
             stuck: (raft.role == litefs_py_raft::Role::Stopped)
                 .then(|| "Raft has stopped".to_owned()),
             members: self.members(raft.leader),
-            indeterminate: self.context.databases.shared().proposer.open_outcomes(),
+            indeterminate: self.context.databases.shared().proposer.recent_indeterminate(),
             snapshots,
             work: self.context.databases.shared().work.progress(),
             backups: self.services.backups.status(),
@@ -440,14 +440,14 @@ impl Engine for EmbeddedEngine {
         Metrics {
             committed: value(&counters.committed),
             refused: value(&counters.refused),
-            indeterminate: shared.proposer.indeterminate(),
+            indeterminate: shared.proposer.indeterminate_count(),
             committed_bytes: value(&counters.committed_bytes),
             commit_latency: counters.latency.snapshot(),
             applied: value(&counters.applied),
             locks_granted: value(&counters.locks_granted),
             locks_busy: value(&counters.locks_busy),
             locks_doomed: value(&counters.doomed),
-            leader_changes: self.context.leaders.changes(),
+            leader_changes: self.context.leaders.leaders_seen(),
             checkpoints: value(&counters.checkpoints),
             snapshots_sent: value(&counters.snapshots_sent),
             snapshots_received: value(&counters.snapshots_received),
@@ -568,7 +568,7 @@ impl Engine for EmbeddedEngine {
         request: MemberRequest,
         timeout: Duration,
     ) -> BoxedFuture<'_, Result<Told, MemberRefusal>> {
-        Box::pin(self.context.membership.ask(request, timeout))
+        Box::pin(self.context.membership.administer(request, timeout))
     }
 
     fn back_up(
@@ -582,7 +582,7 @@ impl Engine for EmbeddedEngine {
     /// Makes all members read their copy of a database at the same time, and collects the results.
     fn check(&self, database: DatabaseName, timeout: Duration) -> BoxedFuture<'_, CheckedDatabase> {
         Box::pin(async move {
-            let known = self.context.peers.known();
+            let known = self.context.peers.member_list();
             let copies = known.members.iter().map(async |(id, RosterEntry { name, .. })| {
                 let copy = if *id == self.id {
                     let read = self.services.scrubber.check_copy(database.clone(), timeout / 2);

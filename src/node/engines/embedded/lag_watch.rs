@@ -94,7 +94,7 @@ async fn cause(raft: &RaftNode, data_dir: PathBuf) -> String {
         return format!("the disk of {directory} is full");
     }
     let snapshot = || raft.snapshot_failures().pop().map(|(_, why)| why);
-    raft.failure()
+    raft.replication_failure()
         .or_else(snapshot)
         .unwrap_or_else(|| "unknown; litefs-py doctor checks this machine".to_owned())
 }

@@ -19,7 +19,7 @@ use litefs_py_base::accounts;
 use litefs_py_blocks::Blocks;
 use litefs_py_commit::AllDatabases;
 use litefs_py_config::{Config, Immutable, Passthrough};
-use litefs_py_files::{Files, Lease, Permissions, Start, Timing};
+use litefs_py_files::{Files, LeaseTiming, Permissions, Start, Timing};
 use litefs_py_mount::{HelperConfig, Mount, MountConfig, MountError, PausedMount};
 
 /// Each start of the node has a range of file handles of its own, with this many bits.
@@ -31,7 +31,7 @@ fn timing() -> Timing {
     let from_variable = |name| Some(Duration::from_millis(std::env::var(name).ok()?.parse().ok()?));
     let Timing { lease, expiry } = Timing::default();
     Timing {
-        lease: Lease {
+        lease: LeaseTiming {
             time: from_variable("LITEFS_PY_DEV_LEASE_MS").unwrap_or(lease.time),
             ..lease
         },

@@ -118,7 +118,7 @@ pub async fn run(
         // Long work goes on, because a program that waits for it must not get an error.
         EngineExit::Restart => {
             prepare_next_start(parts, services, signal).await;
-            tasks.announce_stop();
+            tasks.mark_stopping();
             restart(parts, services, api, mount).await?;
             Ok(EngineExit::Restart)
         }
@@ -127,7 +127,7 @@ pub async fn run(
             if outcome.is_ok() {
                 prepare_next_start(parts, services, signal).await;
             }
-            tasks.announce_stop();
+            tasks.mark_stopping();
             services.applications.hand_over().await;
             let unmounted = stop(parts, services, api, mount).await?;
             // A failure to unmount is reported only if there is no earlier error.
@@ -135,7 +135,7 @@ pub async fn run(
         }
         // The node was removed or has halted.
         exit => {
-            tasks.announce_stop();
+            tasks.mark_stopping();
             let _unmounted = stop(parts, services, api, mount).await?;
             Ok(exit)
         }
@@ -194,7 +194,7 @@ async fn restart(
     parts.pass_on_leadership().await;
     services.backups.hand_over().await;
     api.stop(API_TIMEOUT).await;
-    wiring::pause_for_restart(&parts.context.databases, move || mount.leave()).await
+    wiring::pause_for_restart(&parts.context.databases, move || mount.stop_serving()).await
 }
 
 /// Finishes the last writes and the backup, and unmounts. The inner result is that of unmounting.
@@ -228,7 +228,7 @@ async fn stop(
 
 /// Aborts long work on a database, such as a change of its journal mode.
 fn abort_long_work(databases: &AllDatabases) {
-    databases.shared().work.end(WORK_TIMEOUT);
+    databases.shared().work.cancel_after(WORK_TIMEOUT);
 }
 
 /// Compacts the log, so that the next daemon replays it only from this point, and announces the stop if that is
@@ -281,7 +281,7 @@ async fn start_services(
 /// Commits the writes to ordinary files that only this node has, and gives transactions a moment to finish, before the
 /// mount ends.
 async fn finish_writes(databases: &AllDatabases, files: Arc<Files>) -> Result<(), NodeError> {
-    run_blocking(move || files.writeback.write_back_all()).await?;
+    run_blocking(move || files.writeback.publish_all()).await?;
     if !databases.closing().close_to_writers(WRITERS_TIMEOUT).await {
         tracing::warn!(
             "an application keeps a transaction open, or its COMMIT has no outcome; it is cut off"
@@ -354,7 +354,7 @@ async fn open_databases(parts: &Parts) -> Result<(), NodeError> {
     wiring::begin_to_serve(databases).await?;
     // This finds files that contradict the log before programs read them. The result is stored, and each status repeats
     // the comparison.
-    off_worker(|| databases.compare_with_log(&parts.context.raft.state()));
+    off_worker(|| databases.close_databases_of_other_history(&parts.context.raft.state()));
     // Databases that were damaged here are fetched from other nodes in the background.
     parts.context.tasks.spawn(Arc::clone(databases).fetch_lost());
     Ok(())

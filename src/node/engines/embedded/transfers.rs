@@ -38,7 +38,7 @@ impl Transfers for EmbeddedEngine {
         piece: Bytes,
     ) -> BoxedFuture<'_, Result<Uploaded, TransferError>> {
         let uploads = Arc::clone(&self.uploads);
-        Box::pin(blocking(move || uploads.piece(&id, offset, &piece)))
+        Box::pin(blocking(move || uploads.write_piece(&id, offset, &piece)))
     }
 
     /// Imports the complete upload. Once that is done, this also waits until programs on this node can open the new
@@ -119,7 +119,7 @@ impl Transfers for EmbeddedEngine {
 
 /// Fails if a file or a directory keeps the mount from showing a database of this name.
 fn check_place(files: Option<&Files>, name: &DatabaseName) -> Result<(), TransferError> {
-    match files.map(|files| files.database_entries.is_in_the_way(name)) {
+    match files.map(|files| files.database_entries.is_import_blocked(name)) {
         Some(Ok(true)) => Err(TransferError::Exists(format!(
             "a file or a directory is in the way of {name}; choose another name, or remove that"
         ))),

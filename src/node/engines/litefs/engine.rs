@@ -97,7 +97,7 @@ impl LitefsEngine {
             since_ms: i64::try_from(period.since_ms).unwrap_or(i64::MAX),
             before: period.before.map(name),
             cause: period.cause(),
-            asked: period.asked.clone(),
+            asked: period.requested_by.clone(),
             without_leader_ms: period.end.map(|_| period.vacant_ms),
             told_by: name(period.node),
         });

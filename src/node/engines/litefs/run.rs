@@ -145,7 +145,7 @@ pub async fn run(
         services.incidents.announce_stop().await;
     }
     // This only marks the node as stopping. Its tasks keep running.
-    parts.context.tasks.announce_stop();
+    parts.context.tasks.mark_stopping();
     // Another node becomes primary first, so that writes elsewhere go on while the application here stops.
     // LiteFS stops last: the application still uses its mount.
     litefs.retire(HANDOVER_TIMEOUT).await;

@@ -239,7 +239,10 @@ impl OwnHealth {
         };
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
         let mut problems = self.problems_of_parts(&status.name);
-        if files.map_or(Ok(false), |files| files.has_set_aside()).map_err(UnknownBecause::failed)? {
+        if files
+            .map_or(Ok(false), |files| files.has_lost_and_found_files())
+            .map_err(UnknownBecause::failed)?
+        {
             let text = "lost+found on the mount has writes that did not reach their files";
             problems.push(SafetyProblem::new(ProblemKind::LostAndFound, "", text));
         }

@@ -27,7 +27,7 @@ impl OwnHealth {
     /// Sets the size limit of the tree from the members' last reports, so that files fill no member's disk.
     pub fn update_file_size_limit(&self) {
         let Some(files) = self.context.files.get() else { return };
-        let known = self.context.peers.known();
+        let known = self.context.peers.member_list();
         let member = |id: &NodeId| MemberCapacity {
             name: known.name_of(*id),
             is_voter: known.voters.contains(id),

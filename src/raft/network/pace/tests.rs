@@ -40,7 +40,7 @@ impl Leader {
         let pacer = Arc::new(Pacer::default());
         let membership =
             Membership { voters: (1..=voters).map(NodeId).collect(), ..Membership::default() };
-        pacer.follow(watch::channel(membership).1);
+        pacer.set_membership(watch::channel(membership).1);
         let followers =
             (2..=voters + learners).map(|to| FollowerPace::new(Arc::clone(&pacer), to)).collect();
         Self { pacer, followers, now: Instant::now(), last: 0 }

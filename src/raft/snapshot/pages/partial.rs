@@ -23,7 +23,7 @@ use rustix::fs::{CWD, RenameFlags};
 
 use super::PageSet;
 use super::inbox::ReceivePermit;
-use crate::replica::Pages;
+use crate::replica::PageReader;
 use crate::snapshot::messages::Offer;
 use crate::transfer_progress::{Stage, TransferProgress};
 use litefs_py_base::Incarnation;
@@ -84,12 +84,11 @@ impl PartialFile {
     ///
     /// `local_database` is this node's own database of that name, if it has one. Pages that it has with the offered
     /// checksum are copied from there into the file.
-    // RENAME compare -> prepare_for_offer
-    pub fn compare(
+    pub fn prepare_for_offer(
         &mut self,
         offer: &Offer,
         offered_sums: Vec<u64>,
-        local_database: Option<&mut Box<dyn Pages>>,
+        local_database: Option<&mut Box<dyn PageReader>>,
     ) -> io::Result<PageSet> {
         let page_size = u64::from(offer.page_size);
         let database_bytes = offer.bytes();

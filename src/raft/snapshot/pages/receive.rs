@@ -16,7 +16,7 @@ use crate::blocking::blocking;
 use crate::links::{LinkError, Receiver, Sender};
 use crate::replica::{Content, IncomingDatabase};
 use crate::snapshot::messages::{Offer, Part, Reply};
-use crate::snapshot::transfer::{keep_alive, receive, receive_chunk};
+use crate::snapshot::transfer::{receive, receive_chunk, with_keep_alives};
 use crate::transfer_progress::TransferProgress;
 use crate::wire::encode;
 
@@ -49,11 +49,11 @@ pub async fn receive_pages(
             receive_empty_round(incoming).await?;
             outgoing.send(encode(&Reply::RoundReceived)).await?;
             discard_collected(inbox, &offer, file_so_far).await.map_err(not_stored)?;
-            return Ok(offer.header.with(Content::AlreadyPresent(offer.position)));
+            return Ok(offer.header.into_incoming(Content::AlreadyPresent(offer.position)));
         }
 
         let comparing = find_missing(inbox, permit, &progress, file_so_far, offer.clone(), sums);
-        let (file, missing) = keep_alive(outgoing, comparing).await?.map_err(not_stored)?;
+        let (file, missing) = with_keep_alives(outgoing, comparing).await?.map_err(not_stored)?;
         send_missing(outgoing, &missing).await?;
         let is_last_round = match receive(incoming, "a round of pages").await? {
             Part::Round { last } => last,
@@ -64,22 +64,22 @@ pub async fn receive_pages(
         if is_last_round {
             let last_offer = offer.clone();
             let finish = blocking(move || file.finish(&last_offer));
-            let received = keep_alive(outgoing, finish).await?.map_err(not_stored)?;
+            let received = with_keep_alives(outgoing, finish).await?.map_err(not_stored)?;
             outgoing.send(encode(&Reply::RoundReceived)).await?;
-            let done = progress.now();
+            let done = progress.report();
             tracing::info!(
                 database = %done.database, from, bytes = done.total,
-                there_before = done.present_at_start, seconds = done.since.as_secs_f32(),
+                there_before = done.present_at_start, seconds = done.elapsed.as_secs_f32(),
                 "a database came from another node"
             );
-            return Ok(offer.header.with(Content::Pages(Arc::new(received))));
+            return Ok(offer.header.into_incoming(Content::Pages(Arc::new(received))));
         }
 
         // The next round must offer the same database, as of the same log entry or a later one.
         file_so_far = Some(file);
         outgoing.send(encode(&Reply::RoundReceived)).await?;
         offer = match receive(incoming, "another offer").await? {
-            Part::Offer(offer) if offer.header.satisfies(&first_header) => offer,
+            Part::Offer(offer) if offer.header.is_same_or_later_than(&first_header) => offer,
             other => return Err(out_of_order(other)),
         };
     }
@@ -126,7 +126,7 @@ async fn find_missing(
             None => PartialFile::open(&directory, offer.header.incarnation, progress, permit)?,
         };
         let mut local_database = replica.open_local_pages(&offer.header.name);
-        let missing = file.compare(&offer, sums, local_database.as_mut());
+        let missing = file.prepare_for_offer(&offer, sums, local_database.as_mut());
         discard_if_full(file, missing)
     })
     .await

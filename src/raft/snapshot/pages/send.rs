@@ -17,9 +17,9 @@ use tokio::sync::mpsc;
 use super::PageSet;
 use crate::blocking::blocking;
 use crate::links::{LinkError, Stream};
-use crate::replica::{Offered, Replica};
+use crate::replica::{OutgoingDatabase, Replica};
 use crate::snapshot::messages::{DatabaseHeader, Offer, Part, Reply};
-use crate::snapshot::transfer::{PARTS_AHEAD, PartSink, read_parts, receive, send_parts};
+use crate::snapshot::transfer::{PARTS_AHEAD, PartSink, receive, send_parts, spawn_part_producer};
 use crate::transfer_progress::{Stage, TransferProgress};
 use crate::wire::encode;
 use litefs_py_logic::ltx::{lock_page, pack, page_checksum};
@@ -45,8 +45,10 @@ pub async fn send_pages(
         // Open the database at its present position, which stays held until it is released or `database` is dropped.
         let replica = Arc::clone(replica);
         let header = wanted.clone();
-        let database =
-            blocking(move || replica.offer(&header.name, header.incarnation, header.index)).await;
+        let database = blocking(move || {
+            replica.open_for_sending(&header.name, header.incarnation, header.index)
+        })
+        .await;
         let mut database = match database {
             Ok(database) => database,
             Err(error) => {
@@ -81,7 +83,7 @@ pub async fn send_pages(
         // `read_parts` reads the missing pages on another thread, while `send_parts` sends them.
         let (queue, mut parts) = mpsc::channel(PARTS_AHEAD);
         let reader_progress = Arc::clone(progress);
-        read_parts(queue, Some(Part::End), move |emit| {
+        spawn_part_producer(queue, Some(Part::End), move |emit| {
             read_missing(database, &offer, &missing, last, &reader_progress, emit)
         });
         send_parts(&mut *stream.sender, &mut parts).await?;
@@ -144,7 +146,7 @@ fn unexpected(reply: Reply) -> LinkError {
 /// position was released, a round is the last only if no page is missing.) In any other round, this holds the
 /// database's newest position, and moves on to a newer one every [`HELD_BYTES_MAX`].
 fn read_missing(
-    mut database: Offered,
+    mut database: OutgoingDatabase,
     offer: &Offer,
     missing: &PageSet,
     is_last_round: bool,
@@ -159,7 +161,7 @@ fn read_missing(
     let mut page = Vec::new();
     let mut bytes_read_at_position = 0_u64;
     if !is_last_round {
-        database.pages.hold_position()?;
+        database.pages.hold_newest_position()?;
     }
     for pgno in (1..=offer.pages).filter(|pgno| *pgno != lock_byte_page && missing.contains(*pgno))
     {
@@ -184,7 +186,7 @@ fn read_missing(
             emit_pages(&mut numbers, &mut bytes, progress, emit)?;
             if !is_last_round && bytes_read_at_position >= HELD_BYTES_MAX {
                 database.pages.release_position();
-                database.pages.hold_position()?;
+                database.pages.hold_newest_position()?;
                 bytes_read_at_position = 0;
             }
         }

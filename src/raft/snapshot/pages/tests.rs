@@ -12,7 +12,7 @@ use super::inbox::Inbox;
 use super::inbox::ReceivePermits;
 use super::{PageSet, *};
 use crate::links::{LinkError, Stream};
-use crate::replica::{Offered, Pages, Replica};
+use crate::replica::{OutgoingDatabase, PageReader, Replica};
 use crate::snapshot::messages::{DatabaseHeader, Offer, OfferError, Part};
 use crate::snapshot::transfer::receive;
 use crate::testing::streams;
@@ -55,7 +55,7 @@ impl Held {
     }
 }
 
-impl Pages for Held {
+impl PageReader for Held {
     fn page_size(&self) -> u32 {
         SIZE as u32
     }
@@ -68,7 +68,7 @@ impl Pages for Held {
         Ok(true)
     }
 
-    fn hold_position(&mut self) -> io::Result<()> {
+    fn hold_newest_position(&mut self) -> io::Result<()> {
         self.holds.fetch_add(1, Ordering::SeqCst);
         self.now = Some(self.present().1);
         Ok(())
@@ -98,12 +98,17 @@ impl Replica for Node {
         Ok(())
     }
 
-    fn offer(&self, _: &DatabaseName, _: Incarnation, at_least: u64) -> io::Result<Offered> {
+    fn open_for_sending(
+        &self,
+        _: &DatabaseName,
+        _: Incarnation,
+        at_least: u64,
+    ) -> io::Result<OutgoingDatabase> {
         let mut held =
             Held { images: self.images.clone(), holds: Arc::clone(&self.holds), now: None };
-        held.hold_position()?;
+        held.hold_newest_position()?;
         let (at, image) = held.present();
-        Ok(Offered {
+        Ok(OutgoingDatabase {
             index: at_least + at as u64,
             position: position(&image, 1 + at as u64),
             page_size: SIZE as u32,
@@ -112,7 +117,7 @@ impl Replica for Node {
         })
     }
 
-    fn open_local_pages(&self, _: &DatabaseName) -> Option<Box<dyn Pages>> {
+    fn open_local_pages(&self, _: &DatabaseName) -> Option<Box<dyn PageReader>> {
         let now = Some(self.here.clone()?);
         Some(Box::new(Held { images: Vec::new(), holds: Arc::default(), now }))
     }
@@ -148,7 +153,7 @@ async fn once(
         let Stream { sender, receiver } = &mut theirs;
         let taken =
             receive_pages(&inbox, 1, &permit, &mut **sender, &mut **receiver, offer).await?;
-        progress.lock().unwrap().extend(inbox.transfers.now());
+        progress.lock().unwrap().extend(inbox.transfers.report());
         Ok(taken)
     };
     let (given, taken) = tokio::join!(emit, take);
@@ -162,7 +167,7 @@ async fn once(
         }
     };
     given.unwrap();
-    let moved = sent.now();
+    let moved = sent.report();
     Some((position, bytes, DatabaseTransferred(moved.done - moved.present_at_start)))
 }
 

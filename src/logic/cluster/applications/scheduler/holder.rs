@@ -100,7 +100,9 @@ fn reveals_exposure(apps: &Applications, report: &Report) -> bool {
     let log_says_clients_are_held = apps
         .operation(&report.name)
         .is_some_and(|operation| operation.is_on_trial() && operation.exposure == Exposure::Held);
-    report.instance != InstanceReport::Unknown && !report.holds_clients && log_says_clients_are_held
+    report.instance != InstanceReport::Unknown
+        && !report.can_hold_back_clients
+        && log_says_clients_are_held
 }
 
 /// Logs the readiness of an application's only instance if it has changed, and otherwise renews the grant.

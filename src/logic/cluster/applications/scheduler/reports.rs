@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Scheduler, every_machine, step_change};
 use crate::cluster::applications::{
-    Application, ApplicationChange, Applications, Conflict, Guard, Step,
+    Application, ApplicationChange, Applications, Conflict, GuardInfo, Step,
 };
 use litefs_py_base::applications::{ApplicationOptions, GuardAnswer, InstanceReport};
 use litefs_py_base::{NodeId, TransactionId};
@@ -28,8 +28,7 @@ pub struct FenceConfirmation {
     pub index: u64,
     /// The node's next transaction. Neither it nor any later one was made through the fenced files.
     #[serde(rename = "first")]
-    // RENAME first -> first_transaction
-    pub first: TransactionId,
+    pub first_transaction: TransactionId,
 }
 
 /// A guard's report, as its node passes it on.
@@ -47,7 +46,7 @@ pub struct Report {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub every_machine: bool,
     /// What the log is to record about the guard.
-    pub guard: Guard,
+    pub guard: GuardInfo,
     /// Whether an instance runs on the guard's machine, and under which grant.
     pub instance: InstanceReport,
     /// Whether the guard is shutting down.
@@ -65,12 +64,10 @@ pub struct Report {
     pub disk_steady_ms: u64,
     /// The node's answer to [`Decision::Fence`].
     #[serde(rename = "fenced")]
-    // RENAME fenced -> fence_confirmation
-    pub fenced: Option<FenceConfirmation>,
+    pub fence_confirmation: Option<FenceConfirmation>,
     /// The applications that have to run on the same machine.
     #[serde(rename = "with", default, skip_serializing_if = "BTreeSet::is_empty")]
-    // RENAME with -> tied_to
-    pub with: BTreeSet<String>,
+    pub tied_to: BTreeSet<String>,
     /// The revision of the guard's definition, the description of what it runs. Each approved change raises it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
@@ -79,8 +76,7 @@ pub struct Report {
     pub definition: Option<String>,
     /// Whether the guard can keep all clients from an updated instance until that has passed its health check.
     #[serde(rename = "holds_clients", default, skip_serializing_if = "std::ops::Not::not")]
-    // RENAME holds_clients -> can_hold_back_clients
-    pub holds_clients: bool,
+    pub can_hold_back_clients: bool,
     /// A path outside the mount at which the instance keeps data, which a move would leave behind.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_behind: Option<String>,
@@ -153,7 +149,7 @@ impl Scheduler {
         }
         // A guard that leaves may have an outdated definition, so the ties that it names do not count.
         if !report.is_leaving {
-            self.ties.record(name, &report.with);
+            self.ties.record(name, &report.tied_to);
         }
 
         match application.grant_on(report.node) {

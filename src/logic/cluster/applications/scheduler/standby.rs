@@ -69,9 +69,9 @@ impl Scheduler {
 
         // Since its last grant expired, the log refuses this node's writes. That ends once the instance is gone and the
         // node has fenced its open files.
-        if is_idle && application.is_fenced(report.node) {
+        if is_idle && application.has_blocked_writes(report.node) {
             return Ok(match valid_confirmation(application, report) {
-                Some(confirmation) => propose(Step::Unfence(confirmation.first)),
+                Some(confirmation) => propose(Step::Unfence(confirmation.first_transaction)),
                 None => Decision::Fence,
             });
         }
@@ -193,12 +193,12 @@ impl Scheduler {
             return Decision::Fence;
         };
         if !application.runs_on_every_machine() {
-            return propose(Step::Grant(confirmation.first));
+            return propose(Step::Grant(confirmation.first_transaction));
         }
         // Of the instances on all machines, only the *active* one runs the services that must exist once in the
         // cluster. An instance on trial is made the active one, so that the trial covers those services too.
         let step = InstanceStep::Grant {
-            first_transaction: confirmation.first,
+            first_transaction: confirmation.first_transaction,
             definition: report.definition.clone(),
             is_active: trial.is_some(),
         };
@@ -216,12 +216,13 @@ impl Scheduler {
             return Some(OperationStep::Fail { why });
         }
         // The log records the furthest exposure so far, in the order `NotStarted`, `Held`, `Exposed`.
-        let exposure = if report.holds_clients { Exposure::Held } else { Exposure::Exposed };
+        let exposure =
+            if report.can_hold_back_clients { Exposure::Held } else { Exposure::Exposed };
         (exposure > operation.exposure).then_some(OperationStep::RaiseExposure(exposure))
     }
 }
 
 /// Returns the node's confirmation that it has fenced its open files, unless the application has changed since.
 fn valid_confirmation(application: &Application, report: &Report) -> Option<FenceConfirmation> {
-    report.fenced.filter(|confirmation| confirmation.index == application.index)
+    report.fence_confirmation.filter(|confirmation| confirmation.index == application.index)
 }

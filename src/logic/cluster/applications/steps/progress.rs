@@ -96,7 +96,7 @@ impl Transition<'_> {
         restore.data_state = DataState::Inherited;
         restore.state_at_pause = stuck.state_at_pause;
         // Data that were saved in a local copy, and not in the backup, belong to the stuck operation's machine.
-        restore.before = stuck.before.filter(|saved_in| *saved_in != Before::Copy);
+        restore.saved_in = stuck.saved_in.filter(|saved_in| *saved_in != Before::Copy);
         restore.release.data_before_ms = stuck.release.data_before_ms;
         if let Some(state) = self.history.saved.get(&stuck.release.number).cloned() {
             self.history.saved.insert(restore.release.number, state);
@@ -153,7 +153,7 @@ impl Transition<'_> {
         if let Some(state) = state {
             self.history.saved.insert(operation.release.number, state.clone());
         }
-        operation.before = saved_in;
+        operation.saved_in = saved_in;
         if let Some(Before::Backup { at_ms }) = saved_in {
             operation.release.data_before_ms = Some(at_ms);
         }
@@ -185,7 +185,7 @@ impl Transition<'_> {
         }
         // The application runs already. This clears its failures, so that they do not count against the new release.
         application.start();
-        operation.grant_count_at_approval = application.grants;
+        operation.grant_count_at_approval = application.grant_count;
         operation.phase = OperationPhase::Rolling;
         operation.release.began_ms = self.time_ms;
         self.approve(operation.release.definition.clone());
@@ -208,7 +208,7 @@ impl Transition<'_> {
         self.note_that_data_may_change(&operation);
         self.unpause(&operation);
         if let Some(application) = &mut self.application {
-            operation.grant_count_at_approval = application.grants;
+            operation.grant_count_at_approval = application.grant_count;
             // No machine may start an older version of the application than `version`. A rollback does so on purpose.
             if operation.release.kind == ReleaseKind::Rollback {
                 application.version = None;
@@ -230,7 +230,7 @@ impl Transition<'_> {
     /// Handles the first passed health check of the new release. Returns the operation if its worker still has to
     /// compare the application with the *original*, the installation that an addition replaces.
     pub(super) fn pass(&mut self, mut operation: Operation) -> Option<Operation> {
-        let replaces_original = operation.before == Some(Before::Original);
+        let replaces_original = operation.saved_in == Some(Before::Original);
         if replaces_original && operation.worker.is_some() {
             operation.phase = OperationPhase::Verifying;
             return Some(operation);

@@ -34,8 +34,8 @@ impl Site {
     /// With the definition `old` on all machines.
     fn new() -> Self {
         let mut leader = Leader::new();
-        let raise = Change::Raise { version: ClusterVersion::V6, imported: Box::default() };
-        leader.state.change(leader.next_entry(), &raise).unwrap();
+        let raise = Change::RaiseVersion { version: ClusterVersion::V6, imported: Box::default() };
+        leader.state.apply_change(leader.next_entry(), &raise).unwrap();
         leader.begin(ReleaseKind::Add);
         leader.act([offer("old", true), Action::Pause, Action::Try]);
         let mut site = Self {
@@ -110,7 +110,7 @@ impl Site {
                     revision: Some(machine.revision),
                     definition: Some(machine.definition.clone()),
                     instance: machine.instance.clone(),
-                    holds_clients: true,
+                    can_hold_back_clients: true,
                     ..idle(node)
                 };
                 let epoch = self.leader.hear(report.clone());

@@ -74,7 +74,7 @@ impl Leader {
     fn guard(&self, report: Report, clients: Clients) -> Report {
         Report {
             revision: Some(self.revision()),
-            holds_clients: clients == Clients::Held,
+            can_hold_back_clients: clients == Clients::Held,
             ..report
         }
     }
@@ -324,10 +324,12 @@ fn a_new_application_waits_for_the_comparison_with_its_original() {
 #[test]
 fn code_that_has_failed_at_the_same_path_is_started_only_by_an_operator() {
     let mut leader = Leader::with_web();
-    let raise =
-        Change::Raise { version: litefs_py_base::ClusterVersion::V6, imported: Box::default() };
+    let raise = Change::RaiseVersion {
+        version: litefs_py_base::ClusterVersion::V6,
+        imported: Box::default(),
+    };
     let approvals = std::sync::Arc::clone(leader.state.approvals());
-    leader.state.change(leader.state.applied(), &raise).unwrap();
+    leader.state.apply_change(leader.state.applied(), &raise).unwrap();
     leader
         .state
         .import(crate::cluster::Imported { approvals: (*approvals).clone(), ..Default::default() });

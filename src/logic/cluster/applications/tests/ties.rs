@@ -43,7 +43,12 @@ impl Site {
             Some(grant) => running(node, grant.epoch),
         };
         let with = (name != "proxy").then(|| "proxy".to_owned()).into_iter().collect();
-        self.leader.hear(Report { name: name.into(), options: options(name), with, ..report });
+        self.leader.hear(Report {
+            name: name.into(),
+            options: options(name),
+            tied_to: with,
+            ..report
+        });
     }
 
     /// Two applications never run on different machines.
@@ -116,7 +121,7 @@ fn a_drain_moves_the_group_once() {
     site.leader.commit(ApplicationChange::Drain { node: NodeId(1), is_drained: true }).unwrap();
     site.run(3);
     assert_eq!(site.places(), [Some(2); 3]);
-    assert_eq!(NAMES.map(|name| site.application(name).grants), [2; 3]);
+    assert_eq!(NAMES.map(|name| site.application(name).grant_count), [2; 3]);
 }
 
 #[test]
@@ -147,5 +152,5 @@ fn an_application_that_fails_everywhere_takes_its_group_to_each_machine_only_onc
     site.failing.extend([1, 2, 3].map(|node| ("shop", node)));
     site.run(300);
     assert_eq!(site.places(), [Some(3), None, Some(3)]);
-    assert_eq!(site.application("proxy").grants, 3);
+    assert_eq!(site.application("proxy").grant_count, 3);
 }
