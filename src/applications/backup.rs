@@ -289,7 +289,9 @@ impl BackedUpDirectory {
         let mut all = Vec::new();
         for (path, now) in &mount.databases {
             // A restore leaves a database alone if it is excluded from the backup.
-            if !path.starts_with(&self.contents.root) || mount.is_left_alone(&self.contents, path) {
+            if !path.starts_with(&self.contents.root)
+                || mount.is_protected_by_exclude(&self.contents, path)
+            {
                 continue;
             }
             // `plan.position` is the position that the database would have after the restore.

@@ -68,7 +68,7 @@ pub fn initial_state<'a>(
 }
 
 /// Begins a group with the members that the cluster had last, or else with those of the configuration.
-pub(super) fn create_group(
+pub(super) fn create_log(
     config: &Config,
     directory: &Path,
     state: &State,

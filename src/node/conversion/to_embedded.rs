@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::directories::{WorkDirectory, check_apart, lock_directories, make_room_in};
-use super::new_group::{InitialDatabase, create_group, initial_state};
+use super::new_group::{InitialDatabase, create_log, initial_state};
 use super::{Conversion, ConvertError, Converted, GroupRole, Source, io_error};
 use crate::data_directory::{CONVERTING, DataDirectory, NEWCOMER};
 use litefs_py_base::{NodeId, durable};
@@ -56,7 +56,7 @@ pub(super) fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertE
     let dbs = work.path.join("dbs");
     durable::sync_directory(&dbs).map_err(io_error("sync", &dbs))?;
     if role == GroupRole::Founder {
-        create_group(config, &work.path.join("raft"), &state)?;
+        create_log(config, &work.path.join("raft"), &state)?;
     }
     check_unchanged(&from, &sources)?;
     // Move the results into place. While `converting` exists, the node refuses to start, and running the command again

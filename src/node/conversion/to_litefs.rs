@@ -16,7 +16,7 @@ use std::{fs, io};
 use super::directories::{
     DBS_CONVERTING, WorkDirectory, check_apart, lock_directories, make_room_in,
 };
-use super::new_group::{create_group, initial_state};
+use super::new_group::{create_log, initial_state};
 use super::{Conversion, ConvertError, Converted, GroupRole, Source, io_error};
 use crate::data_directory::{CONVERTING, DataDirectory, NEWCOMER};
 use litefs_py_base::clock::signed_unix_ms;
@@ -91,7 +91,7 @@ fn build_empty_log(config: &Config, directory: &Path) -> Result<(), ConvertError
         fs::remove_dir_all(directory).map_err(io_error("remove", directory))?;
     }
     let (state, _) = initial_state(GroupRole::Founder, NodeId(config.node.id), [])?;
-    create_group(config, directory, &state)
+    create_log(config, directory, &state)
 }
 
 /// Moves the founder's `new_log` into the node's data directory, or marks that directory as a newcomer's.
