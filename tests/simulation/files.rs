@@ -255,7 +255,7 @@ fn with_open<T>(
 
 fn write(files: &Files, entry: &Entry, bytes: &[u8], append: Option<u64>) -> Result<()> {
     with_open(files, entry, true, |instance| {
-        let how = append.map_or(WriteMode::AtOffset, WriteMode::Append);
+        let how = append.map_or(WriteMode::AtOffset, |request| WriteMode::Append { request });
         block_on(files.content.write(instance, entry.size, bytes, how, UNSEEN))?;
         block_on(files.content.sync(instance, UNSEEN))
     })

@@ -278,7 +278,7 @@ impl Instance {
         }
         if let Some(count) = *in_file {
             let record = [count.to_be_bytes(), self.epoch.to_be_bytes()].concat();
-            let how = WriteMode::Append(app::number());
+            let how = WriteMode::Append { request: app::number() };
             *in_file =
                 match block_on(up.files.content.write(self.file, count * 16, &record, how, 0)) {
                     Ok(()) => {

@@ -148,7 +148,7 @@ fn no_writer_begins_on_a_database_that_waits_for_a_snapshot() {
         let installation = Installation::begin(cluster, &state);
         let mut writer = Client::open(&cluster.path(2, "app.db"));
         writer.run("pragma busy_timeout = 0");
-        assert_eq!(shared.proposer.in_flight(), 0, "the snapshot has brought the verdict");
+        assert_eq!(shared.proposer.undecided_count(), 0, "the snapshot has brought the verdict");
         assert_eq!(writer.run("begin immediate"), "error: database is locked");
         installation.finish();
         cluster.resume_log_after(2, state);
