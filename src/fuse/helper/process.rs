@@ -93,7 +93,7 @@ fn serve_commands(running: &mut Vec<RunningCall>) -> io::Result<Option<WatchedDa
                 running.push(start_call(call, answer, devices));
             }
             Some(HelperCommand::Watch { stat, devices }) => {
-                watched = Some(WatchedDaemon { stat, devices })
+                watched = Some(WatchedDaemon { stat, devices });
             }
             None if is_daemon_gone() => break,
             // The packet was incomplete.

@@ -158,7 +158,7 @@ fn watch_refusals(
         move |refused| WatchdogEvent::Refused(one_line(&format!("{refused}"))).send(&for_thread);
     Refusals::watch(units, &launch.writable, on_refusal)
         .inspect_err(|why| {
-            WatchdogEvent::Unwatched(Confinement::unreported_refusals_note(why)).send(events)
+            WatchdogEvent::Unwatched(Confinement::unreported_refusals_note(why)).send(events);
         })
         .ok()
 }

@@ -141,7 +141,7 @@ impl Gate {
 
             Event::ClusterLockNotGranted { ticket } => self.on_not_granted(ticket, step),
             Event::ClusterLockGranted { ticket, term, index } => {
-                self.on_granted(ticket, term, index, step)
+                self.on_granted(ticket, term, index, step);
             }
             Event::ClusterLockRecalled { ticket, term } => self.on_recalled(ticket, term, step),
             Event::ReservationOver => self.release_if_recalled(step),
@@ -169,10 +169,10 @@ impl Gate {
 
             Event::Queued(queued) => self.enqueue(queued, step),
             Event::TransactionApplied { incarnation, index } => {
-                self.on_applied(incarnation, index, step)
+                self.on_applied(incarnation, index, step);
             }
             Event::SnapshotInstalled { incarnation, index } => {
-                self.on_snapshot_installed(incarnation, index, step)
+                self.on_snapshot_installed(incarnation, index, step);
             }
             Event::MaintenanceDone => self.finish_applying(step),
             Event::FellBehind { index } => self.on_fell_behind(index, step),

@@ -67,7 +67,7 @@ impl Gate {
                 self.wait_for_daemon_up_to(CHECKPOINT_TIMEOUT, id, request, step);
             }
             Err(LockOwner::Daemon(_)) if self.applying.is_some() => {
-                self.wait_for_daemon(id, request, step)
+                self.wait_for_daemon(id, request, step);
             }
             Err(_) => step.answer(id, Answer::Busy),
         }

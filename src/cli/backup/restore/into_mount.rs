@@ -30,7 +30,7 @@ pub(super) fn restore(
     args: &Args,
 ) -> Result<(Outcome, Vec<String>), Error> {
     // This downloads what differs from the mount, while the applications still run.
-    let mut prepared = InPlace::prepare(source, &contents, workspace, mount)?;
+    let mut prepared = InPlace::prepare(source, contents, workspace, mount)?;
 
     let node = &args.source.node;
     let status = node.send_blocking(&GetStatus {})?;
