@@ -15,10 +15,10 @@
 //! the next `SERIAL` after each commit. That draft normally creates a new spool, and writes the state last, so a spool
 //! without a state is incomplete.
 //!
-//! The draft of a large file reuses the old spool instead. It writes its state, and then renames the spool, adding the
-//! `VERSION` of the file that it begins with. So `draft2-5-0-0` becomes `draft2-5-0-1-70`, and then `draft2-5-0-2-71`.
-//! Neither step is synced. If a state has another version than the name after a power loss, it is thereby known to be
-//! left over from an earlier draft.
+//! The draft of a large file reuses the old spool instead. It writes its state, which has the committed version that the
+//! draft begins with, its *base version*. Then it renames the spool, and adds that same version to the name. So
+//! `draft2-5-0-0` becomes `draft2-5-0-1-70`, and then `draft2-5-0-2-71`. Neither step is synced, so a power loss can keep
+//! the new name with the old state. After a reboot, the loader discards a spool in which the two versions differ.
 
 use std::fs::{self, File};
 use std::io;
@@ -54,7 +54,7 @@ pub struct Spool {
     /// The size of the largest file for whose piece ids it has room. That is less in spools of old releases.
     file_bytes_max: u64,
     /// Whether the file may survive a power loss: this daemon has tried to sync it, or has found it at its start.
-    may_be_on_disk: bool,
+    may_have_been_synced: bool,
 }
 
 impl Spool {
@@ -62,7 +62,7 @@ impl Spool {
         let path = directory.join(name_of(instance, serial));
         let file =
             File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-        Ok(Self { file, path, file_bytes_max: FILE_BYTES_MAX, may_be_on_disk: false })
+        Ok(Self { file, path, file_bytes_max: FILE_BYTES_MAX, may_have_been_synced: false })
     }
 
     /// Opens the spools in a directory. Each comes with its instance and its serial number.
@@ -85,37 +85,40 @@ impl Spool {
             let parsed = path.file_name().and_then(|name| parse_name(name.to_str()?));
             if let Some((instance, serial, file_bytes_max)) = parsed {
                 let file = File::options().read(true).write(true).open(&path)?;
-                let spool = Self { file, path, file_bytes_max, may_be_on_disk: true };
+                let spool = Self { file, path, file_bytes_max, may_have_been_synced: true };
                 spools.push((instance, serial, spool));
             }
         }
         Ok(spools)
     }
 
-    /// Returns the `VERSION` in the name `draft2-FILE-INSTANCE-SERIAL-VERSION`, or `None` if the name has none.
-    pub fn version(&self) -> Option<i64> {
+    /// Returns the base version in the name `draft2-FILE-INSTANCE-SERIAL-VERSION`, or `None` if the name has none.
+    pub fn base_version(&self) -> Option<i64> {
         self.path.file_name()?.to_str()?.split('-').nth(4)?.parse().ok()
     }
 
-    /// Renames a reused spool for its new draft, which began with this `version`. Call it after [`Self::write_state`].
+    /// Renames a reused spool for its new draft. Call it after [`Self::write_state`].
     pub fn add_version_to_name(
         &mut self,
         instance: FileInstance,
         serial: u64,
-        version: i64,
+        base_version: i64,
     ) -> io::Result<()> {
-        self.rename(&format!("{}-{version}", name_of(instance, serial)))
+        self.rename(&format!("{}-{base_version}", name_of(instance, serial)))
     }
 
-    /// Removes the version from the name, if it has one. Call it when a spool is loaded. If the previous daemon was
-    /// killed between writing a state and renaming, the name has the previous draft's version. After a later power
-    /// loss, that would make the valid state look left over.
+    /// Removes the base version from the name, if it has one. Call it when a spool is loaded. Otherwise a valid draft
+    /// could be discarded:
+    ///
+    /// 1. A daemon is killed between writing a new state and renaming, so the name has the previous draft's version.
+    /// 2. The next daemon accepts the spool, because it compares the two versions only after a reboot, and writes to it.
+    /// 3. The machine reboots, and the loader finds that the versions differ.
     pub fn remove_version_from_name(
         &mut self,
         instance: FileInstance,
         serial: u64,
     ) -> io::Result<()> {
-        if self.version().is_some() {
+        if self.base_version().is_some() {
             self.rename(&name_of(instance, serial))?;
         }
         Ok(())
@@ -128,8 +131,8 @@ impl Spool {
         Ok(())
     }
 
-    pub fn may_be_on_disk(&self) -> bool {
-        self.may_be_on_disk
+    pub fn may_have_been_synced(&self) -> bool {
+        self.may_have_been_synced
     }
 
     pub fn write_state(&self, state: &[u8]) -> io::Result<()> {
@@ -164,7 +167,7 @@ impl Spool {
     }
 
     /// Stores the ids of the pieces from the index `first` on.
-    pub fn write_pieces(&self, first: usize, pieces: &[PieceId]) -> io::Result<()> {
+    pub fn write_piece_ids(&self, first: usize, pieces: &[PieceId]) -> io::Result<()> {
         if (first + pieces.len()) as u64 > self.file_bytes_max / PIECE_BYTES {
             return Err(io::Error::from_raw_os_error(libc::EFBIG));
         }
@@ -173,19 +176,19 @@ impl Spool {
 
     /// Replaces the ids `old`, which the spool has now, by `new`. It writes only the pages that differ. A page that was
     /// never written reads as zeros, and zero is the id [`HOLE`].
-    pub fn change_pieces(&self, old: &[PieceId], new: &[PieceId]) -> io::Result<()> {
+    pub fn change_piece_ids(&self, old: &[PieceId], new: &[PieceId]) -> io::Result<()> {
         let mut old_pages = old.chunks(IDS_PER_PAGE);
         for (first, new_page) in (0..).step_by(IDS_PER_PAGE).zip(new.chunks(IDS_PER_PAGE)) {
             let old_page = old_pages.next().unwrap_or(&[HOLE; IDS_PER_PAGE][..new_page.len()]);
             if new_page != old_page {
-                self.write_pieces(first, new_page)?;
+                self.write_piece_ids(first, new_page)?;
             }
         }
         Ok(())
     }
 
     /// Reads the piece ids of a file of this size.
-    pub fn pieces(&self, size: u64) -> io::Result<Vec<PieceId>> {
+    pub fn piece_ids(&self, size: u64) -> io::Result<Vec<PieceId>> {
         let mut bytes = vec![0; size.min(self.file_bytes_max).div_ceil(PIECE_BYTES) as usize * 8];
         read_or_zeros(&self.file, &mut bytes, PIECES_OFFSET).map(|()| from_bytes(&bytes))
     }
@@ -194,7 +197,7 @@ impl Spool {
         PIECES_OFFSET + self.file_bytes_max / PIECE_BYTES * 8
     }
 
-    /// Writes content. Here and in the next two methods, offsets and sizes are those of the program's file.
+    /// Writes content. Here, in [`Self::read`] and in [`Self::truncate`], offsets and sizes are those of the program's file.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, self.content_offset() + offset)
     }
@@ -207,15 +210,20 @@ impl Spool {
         self.file.set_len(self.content_offset() + size)
     }
 
+    /// Drops all content, and keeps the state, the ranges and the ids.
+    pub fn drop_written_bytes(&self) -> io::Result<()> {
+        self.truncate(0)
+    }
+
     pub fn sync(&mut self) -> io::Result<()> {
-        self.may_be_on_disk = true;
+        self.may_have_been_synced = true;
         self.file.sync_all().and_then(|()| durable::sync_parent(&self.path))
     }
 
     /// Removes the file. If it was synced, so is its removal, so that it does not come back after a power loss.
     pub fn remove(&self) {
         let removed = fs::remove_file(&self.path).and_then(|()| {
-            if self.may_be_on_disk { durable::sync_parent(&self.path) } else { Ok(()) }
+            if self.may_have_been_synced { durable::sync_parent(&self.path) } else { Ok(()) }
         });
         if let Err(error) = removed {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove the local copy of replicated writes from the data directory");
@@ -234,7 +242,7 @@ mod tests {
         released.write_all_at(b"content", 3 << 20).unwrap();
         let (instance, serial, spool) = Spool::open_all(directory.path()).unwrap().remove(0);
         assert_eq!((instance.file, serial), (5, 2));
-        let beyond = spool.write_pieces(1 << 18, &[7]).unwrap_err();
+        let beyond = spool.write_piece_ids(1 << 18, &[7]).unwrap_err();
         assert_eq!(beyond.raw_os_error(), Some(libc::EFBIG));
         let mut content = [0; 7];
         spool.read(0, &mut content).unwrap();

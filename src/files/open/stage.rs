@@ -11,14 +11,15 @@
 //! ```
 //!
 //! A draft can skip stages on its way to the right. If its file loses its last name, it becomes `Nameless`, or `Dead` if it
-//! was fenced.
+//! was fenced. A stage never goes to the left otherwise. But when the file has a new version, its programs get a new
+//! draft, which begins as `Live` or `Fenced` ([`Stage::rebased`]).
 
 /// Why an attempt to publish a draft has failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
     /// A disk is full. Removing the file is the cure for that, so it also discards the draft.
     NoRoom,
-    /// The draft goes to `lost+found` if another node removes its file.
+    /// Any other cause, such as a missing quorum. The draft goes to `lost+found` if another node removes its file.
     Other,
 }
 
@@ -31,8 +32,8 @@ pub enum Stage {
     /// An attempt to publish it has failed. It survives a power loss, and is tried again.
     Overdue(Failure),
     /// Its programs get EIO, and what they have written is on its way to `lost+found`. They have lost a lock or the
-    /// right to write the directory, or never closed the file. The value says why an attempt to set it aside has
-    /// failed.
+    /// right to write the directory, or their machine went down while they had the file open. The value says why an
+    /// attempt to set it aside has failed.
     Fenced(Option<Failure>),
     /// Its file has no name. Programs go on using it, and nothing of it is published.
     Nameless,
@@ -49,22 +50,23 @@ impl Stage {
         }
     }
 
-    /// Whether an attempt to publish it, or to set it aside, has failed.
+    /// Whether an attempt has failed. That is so in the stage `Overdue`, and in `Fenced` after a failure to set it aside.
     pub fn is_overdue(self) -> bool {
         self.failure().is_some()
     }
 
+    /// Whether its programs get EIO. They still do after the draft was set aside, so this includes `Dead`.
     pub fn is_fenced(self) -> bool {
         matches!(self, Self::Fenced(_) | Self::Dead)
     }
 
     /// Whether its changes still have to reach the cluster, under the file's name or in `lost+found`.
-    pub fn is_kept(self) -> bool {
+    pub fn must_reach_cluster(self) -> bool {
         !matches!(self, Self::Nameless | Self::Dead)
     }
 
     /// Whether it goes to `lost+found` if another node removes its file.
-    pub fn outlives_its_file(self) -> bool {
+    pub fn is_set_aside_on_removal(self) -> bool {
         self.failure() == Some(Failure::Other)
     }
 
@@ -82,7 +84,7 @@ impl Stage {
     /// Returns the stage of a draft that must not become the file's next version.
     #[must_use]
     pub fn fenced(self) -> Self {
-        if self.is_kept() { Self::Fenced(self.failure()) } else { Self::Dead }
+        if self.must_reach_cluster() { Self::Fenced(self.failure()) } else { Self::Dead }
     }
 
     /// Returns the stage after the file has lost its last name.

@@ -5,7 +5,7 @@
 //! The version that loses a conflict is stored in the directory `lost+found`.
 //!
 //! The state is saved with each change ([`super::stored`]), so that a restarted daemon can go on with the same handles.
-//! After a commit, a new draft takes over the handles and the [`Users`], and begins with empty [`Edits`].
+//! After a commit, a new draft takes over the handles and the [`HandleDetails`], and begins with empty [`Edits`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -70,21 +70,22 @@ pub struct DraftState {
     pub handles: BTreeMap<u64, bool>,
     /// The number of the last FUSE request that appended, so that a resent request does not append twice.
     pub last_append: u64,
-    pub users: Users,
+    pub users: HandleDetails,
     pub edits: Edits,
     /// The permissions to publish with the content, if a program has changed them. They then equal `entry.permissions`.
     pub new_permissions: Option<Permissions>,
 }
 
-/// What is known of the programs that use the draft. The next draft takes it over after a commit.
+/// What is known about the open handles, besides whether they may write. The next draft takes it over after a commit.
 #[derive(Debug, Clone, Default)]
-pub struct Users {
-    /// The process behind each handle.
+pub struct HandleDetails {
+    /// The process behind each of [`DraftState::handles`].
     pub openers: BTreeMap<u64, Opener>,
     /// The path of the file when it was last opened.
     pub path: Vec<u8>,
     /// The handles whose writes went to `lost+found`, and whose `close` or `fsync` has not reported that yet.
     pub unreported_handles: BTreeSet<u64>,
+    /// Whether their programs use the file as shared memory together with programs on another node.
     pub sharing: Sharing,
 }
 
@@ -113,7 +114,7 @@ impl DraftState {
     /// Whether the draft has changes that still have to reach the cluster, as the file's next version or in
     /// `lost+found`.
     pub fn is_unpublished(&self) -> bool {
-        self.change != Change::None && self.stage.is_kept()
+        self.change != Change::None && self.stage.must_reach_cluster()
     }
 
     /// Whether `O_TMPFILE` has made it, and it has never had a name.
@@ -153,23 +154,24 @@ impl DraftState {
     /// (`Rewritten`). Only content that depends on none may replace bytes that another node has changed meanwhile.
     pub fn write_pattern(&self) -> WritePattern {
         if self.users.sharing == Sharing::StaleMemory {
+            // Programs on two nodes have changed the file through mappings, which cannot be kept consistent.
             return WritePattern::SharedMemory;
         }
         let rewrites =
             |handle| self.users.openers.get(handle).is_some_and(|opener| opener.rewrites);
         let mut writers = self.handles.iter().filter(|(_, writes)| **writes);
         let all_writers_rewrite = self.has_writer() && writers.all(|(handle, _)| rewrites(handle));
-        // A program may read the file, truncate it to zero and write it back. That counts as a change in place if a
-        // writer can read, and the opened version was already outdated at the first change.
+        // A truncation to zero normally begins a whole new content. But a program may also read the file, truncate it
+        // and write it back. That is suspected if a writer can read, and the file had a newer version than the opened
+        // one at the first change.
         let may_have_read_outdated =
             self.has_read_write_handle() && self.edits.seen_version > self.entry.version;
-        let was_cut_to_zero = self.edits.truncated_to == Some(0);
+        let has_begun_anew = self.edits.truncated_to == Some(0) && !may_have_read_outdated;
         match self.change {
             Change::Emptied => WritePattern::Emptied,
+            // The policy sees an append only if that could not be added to the end of the newest version.
             Change::Appended => WritePattern::FailedAppend,
-            _ if all_writers_rewrite || (was_cut_to_zero && !may_have_read_outdated) => {
-                WritePattern::Rewritten
-            }
+            _ if all_writers_rewrite || has_begun_anew => WritePattern::Rewritten,
             _ => WritePattern::InPlace,
         }
     }

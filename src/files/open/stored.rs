@@ -11,24 +11,25 @@ use serde::{Deserialize, Serialize};
 
 use super::sharing::Sharing;
 use super::stage::{Failure, Stage};
-use super::state::{Change, DraftState, Edits, Opener, Origin, Users};
+use super::state::{Change, DraftState, Edits, HandleDetails, Opener, Origin};
 use crate::old_formats;
 use crate::tables::Entry;
 
+/// The version of the format. It is written for later releases, and [`decode`] tells the present ones by their length.
 const VERSION: u8 = 2;
 
 /// Encodes a state in the newest format.
 pub fn encode(state: &DraftState) -> io::Result<Vec<u8>> {
     let DraftState { entry, base_size, change, stage, handles, last_append, users, edits, .. } =
         state.clone();
-    let Users { openers, path, unreported_handles, sharing } = users;
+    let HandleDetails { openers, path, unreported_handles, sharing } = users;
     let stored = StoredDraft {
         entry,
         base_size,
         change,
         handles,
         is_overdue: stage.is_overdue(),
-        is_nameless: !stage.is_kept(),
+        is_nameless: !stage.must_reach_cluster(),
         is_fenced: stage.is_fenced(),
         last_append,
         openers,
@@ -60,35 +61,47 @@ pub fn decode(bytes: &[u8]) -> Option<DraftState> {
         change,
         handles,
         last_append,
-        users: Users { openers, path, unreported_handles: BTreeSet::new(), sharing },
+        users: HandleDetails { openers, path, unreported_handles: BTreeSet::new(), sharing },
         edits,
     };
+    // Only the fact of a loss is stored, so each handle that can write has to report it again.
     if stored.has_lost_writes {
         state.note_lost_writes();
     }
     Some(state)
 }
 
-/// The fields of a draft's state, in the order in which they are stored. Version 1 ends before the field `version`.
-/// The flags stand for the [`Stage`] and the [`Origin`], and for whether writes were lost or permissions were set.
+/// The fields of a draft's state, in the order in which they are stored. A field with the name of one in [`DraftState`]
+/// or [`HandleDetails`] is a copy of that. Add a new field at the end, and let [`old_formats::draft`] read the form without it.
 #[derive(Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "it is a stored format")]
 pub struct StoredDraft {
     pub entry: Entry,
     pub base_size: u64,
+    /// The kind of change. `edits` has its details.
     pub change: Change,
+    /// The open FUSE handles, each with whether it may write.
     pub handles: BTreeMap<u64, bool>,
+    /// An attempt to commit the draft has failed. This and the next two flags stand for the [`Stage`].
     pub(super) is_overdue: bool,
+    /// Nothing of the draft has to be stored any more, usually because its file has lost its last name.
     pub(super) is_nameless: bool,
+    /// The draft may only go to `lost+found`.
     pub(super) is_fenced: bool,
+    /// The number of the last FUSE request that appended.
     pub(super) last_append: u64,
     pub openers: BTreeMap<u64, Opener>,
     pub path: Vec<u8>,
+    /// Writes have gone to `lost+found`, and a handle has still to report that.
     pub(super) has_lost_writes: bool,
     pub edits: Edits,
+    /// The permissions in `entry` were changed, and have to be committed with the content.
     pub(super) has_new_permissions: bool,
+    /// The failure of an overdue draft was a full disk.
     pub(super) has_found_no_room: bool,
+    /// The file's name was not committed when the draft began ([`Origin::NewName`]).
     pub(super) has_new_name: bool,
+    /// [`VERSION`]. Version 1 had no such number, and ends before this field.
     pub(super) version: u8,
     pub(super) sharing: Sharing,
 }

@@ -10,15 +10,25 @@
 //! 2. It sends the draft to the cluster by the cheapest of the [`routes`]. The most general one, [`upload`], also
 //!    resolves a conflict with a version that another node has committed meanwhile.
 //! 3. It applies the [`outcome`] to the open file, which usually gets a new, unchanged draft of the new version.
+//!    After a failure, it keeps the draft for a [`retry`].
+//!
+//! [`refresh`] goes the other way, and brings an open file up to a version that another node has published.
 //!
 //! # Rules
 //!
 //! - **A draft is never dropped.** A draft stays until it is published or stored in `lost+found`, or its file is
 //!   removed. Otherwise data would be lost, because a shell ignores the error of `close`.
 
+mod append;
 mod attempt;
+mod lateness;
+mod next_version;
 mod outcome;
+mod refresh;
+mod retry;
 mod routes;
+mod set_aside;
+mod small;
 mod upload;
 
 use std::sync::Arc;
@@ -27,8 +37,7 @@ use std::time::Duration;
 use self::attempt::Attempt;
 use crate::context::Context;
 use crate::error::Result;
-use crate::instance::FileInstance;
-use crate::open::{Change, Draft, OpenFile, SplitAppend, WriterGuard};
+use crate::open::{OpenFile, SplitAppend, WriterGuard};
 
 /// How long publishing waits for the second request of an append that the kernel has split, and how often it checks.
 const SPLIT_APPEND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,12 +46,12 @@ const SPLIT_APPEND_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Why a draft is published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// The thread with this id closes, renames or unlocks. In the directory of an application that is set to
-    /// write-behind, the call may return before a quorum has the change.
+    /// The thread with this id closes, renames or unlocks. An application can have the setting *write-behind*, with
+    /// which such a call in its directory may return before a quorum has the change.
     Call(u32),
     /// The thread with this id syncs, and always waits for a quorum.
     Sync(u32),
-    /// No program has asked for it.
+    /// The node publishes it of its own accord, as in the periodic writeback. No program has asked for the commit.
     Writeback,
 }
 
@@ -85,11 +94,11 @@ impl Publisher {
         let attempt = Arc::new(Attempt::new(&self.context.open_files, open, state, cause));
         // Another node may replace the new version right after the commit. This guard keeps the version's content from
         // being deleted until `apply_outcome` has made a draft that refers to it.
-        let _hold = self.context.tree.holds.take();
+        let _content_hold = self.context.tree.holds.take();
         let outcome = self.send(writer, attempt).await;
         if outcome.as_ref().is_err_and(|error| error.errno() == libc::ENOSPC) {
-            // The name of a new file may be uncommitted too. `fold` stores such names in the tree, which needs less
-            // room. The file can then be removed on any node.
+            // The name of a new file may be uncommitted too. `fold` commits such names to the tree without their
+            // content, which needs less room. The file can then be removed on any node.
             let _ = self.context.queue.fold().await;
         }
         self.apply_outcome(open, outcome)
@@ -110,38 +119,5 @@ impl Publisher {
             drop(writer);
             self.context.tree.sleep(SPLIT_APPEND_POLL_INTERVAL).await;
         }
-    }
-
-    /// Updates an open file to the newest version, for a program that has just got a lock. Any local writes are
-    /// published first, so the program sees them on top of that version.
-    pub async fn refresh(self: &Arc<Self>, instance: FileInstance) -> Result<()> {
-        // This fails with EIO if the draft must not be published, for example because its file lock may be lost.
-        let open = self.context.leases.open_unless_fenced(instance)?;
-        let read_newer_version = |draft: &Draft| {
-            self.context.tree.read(|tables| {
-                let entry = tables.entries().named(instance.file)?;
-                let entry = entry.filter(|entry| entry.version > draft.state.entry.version);
-                entry.map(|entry| Ok((entry, tables.entries().pieces(instance.file)?))).transpose()
-            })
-        };
-        let version = open.draft.lock().state.entry.version;
-        if self.context.tree.named(instance.file)?.is_some_and(|entry| entry.version > version) {
-            self.publish(&open, Cause::Writeback).await?;
-            let _writer = open.writer.lock().await;
-            let mut draft = open.draft.lock();
-            // Check again under the lock. A program may have written or closed the file, or the publishing above may
-            // have brought the newest version already.
-            if draft.state.change == Change::None
-                && !draft.state.handles.is_empty()
-                && let Some((entry, pieces)) = read_newer_version(&draft)?
-            {
-                let old_draft = draft.rebase(entry, pieces);
-                self.context.notifier.changed_beneath_kernel(&open, &draft, Some(old_draft));
-            }
-        }
-        // A program that takes a lock is expected to read again, so it may overwrite what other nodes have changed.
-        open.draft.lock().unread_changes.clear();
-        let has_outdated_pages = open.cache.lock().is_behind();
-        if has_outdated_pages { self.context.notifier.drop_cache(&open).await } else { Ok(()) }
     }
 }

@@ -1,21 +1,14 @@
 //! Updates an open file after an attempt to publish its *draft*, the writes that only this node has.
 //!
-//! If the attempt has reached the cluster, it has an [`Outcome`], and the open file usually gets a new draft of the
-//! newest version. If it has failed, the draft becomes *overdue*: it is synced to the local disk, and tried again. The
-//! kind of failure decides what happens to an overdue draft if its file is removed before the retry:
-//!
-//! | Failure | The draft of the removed file |
-//! |---|---|
-//! | [`Failure::NoRoom`] | Is dropped, because removing the file is the cure for a full disk |
-//! | [`Failure::Other`] | Is *set aside*: stored as a separate file in `lost+found` |
+//! If the attempt has reached the cluster, it has an [`Outcome`], and the open file is usually *rebased*: it gets a new,
+//! unchanged draft of the newest version. If the attempt has failed, the draft is kept for a [retry](super::retry).
 
 use std::sync::Arc;
 
 use super::Publisher;
 use crate::error::{FileError, Result};
-use crate::open::{Draft, Failure, OpenFile, Stage};
-use crate::salvage::copy_tree_pieces;
-use crate::tables::{Entry, Locker, PieceId};
+use crate::open::{Draft, OpenFile, Stage};
+use crate::tables::{Entry, PieceId};
 
 /// One committed version of a file, with the ids of its *pieces* (64 KiB of content each).
 pub(super) struct Version {
@@ -27,18 +20,19 @@ pub(super) struct Version {
 pub(super) enum Outcome {
     /// The draft is the newest version.
     Published(Version),
-    /// The draft was merged into another writer's version, or has yielded to it. So the open file has to switch to
-    /// content that its programs did not write.
+    /// The newest version has content of another writer, which the open file has to switch to. The draft was merged
+    /// into that content, or had nothing to add to it.
     Merged {
         /// The newest version after the transaction.
         version: Version,
-        /// The pieces of the other writer's version, if the draft has changed the file in place. The local programs
-        /// must not overwrite that writer's changes before they have read them.
-        their_pieces: Option<Vec<PieceId>>,
-        /// The path in `lost+found` of the other writer's version, if that lost a conflict.
-        their_path: Option<String>,
+        /// The pieces of the other writer's version. They are set only if the local programs change the file in place,
+        /// and so must not overwrite that writer's changes before they have read them.
+        unread_pieces: Option<Vec<PieceId>>,
+        /// The path in `lost+found` of the other writer's version. It is set only if that has lost a conflict.
+        loser_path: Option<String>,
     },
-    /// The draft is at `path` in `lost+found`. Its programs continue with `newest`, or get EIO if that is `None`.
+    /// The draft is at `path` in `lost+found`, and the call that has published it fails with EIO. Later calls work on
+    /// `newest`, or fail too if that is `None`.
     SetAside { path: String, newest: Option<Version> },
     /// Nothing had to be stored, usually because the file was removed.
     Discarded,
@@ -57,25 +51,22 @@ impl Publisher {
         self.context.notifier.drop_attributes(open.instance);
         match outcome {
             Ok(Outcome::Published(Version { entry, pieces })) => {
-                draft.advance(entry, pieces);
+                draft.rebase_after_own_commit(entry, pieces);
                 Ok(())
             }
-            Ok(Outcome::Merged {
-                version: Version { entry, pieces },
-                their_pieces,
-                their_path,
-            }) => {
-                if let Some(path) = their_path {
+            Ok(Outcome::Merged { version, unread_pieces, loser_path }) => {
+                if let Some(path) = loser_path {
                     tracing::warn!(
                         kept = path,
                         "two programs have changed a file at once; the earlier version is set aside"
                     );
                 }
-                let old_draft = draft.rebase(entry, pieces);
-                if let (Some(base), Some(their_pieces)) = (&old_draft.base, their_pieces) {
-                    draft.unread_changes.add(base, &their_pieces);
+                let old_draft = draft.rebase(version.entry, version.pieces);
+                // The other writer's changes are its differences from the version that the old draft began with.
+                if let (Some(old_base), Some(unread_pieces)) = (&old_draft.base, unread_pieces) {
+                    draft.unread_changes.add(old_base, &unread_pieces);
                 }
-                self.context.notifier.changed_beneath_kernel(open, &draft, Some(old_draft));
+                self.invalidate_kernel_cache(open, &draft, old_draft);
                 Ok(())
             }
             Ok(Outcome::Discarded) => {
@@ -90,7 +81,7 @@ impl Publisher {
                 draft.state.note_lost_writes();
                 if let Some(Version { entry, pieces }) = newest {
                     let old_draft = draft.rebase(entry, pieces);
-                    self.context.notifier.changed_beneath_kernel(open, &draft, Some(old_draft));
+                    self.invalidate_kernel_cache(open, &draft, old_draft);
                 } else {
                     // The handles get EIO from now on, and nothing is left to publish.
                     draft.state.stage = Stage::Dead;
@@ -105,26 +96,8 @@ impl Publisher {
         }
     }
 
-    /// Makes the draft overdue after an attempt that has failed with this error, so that it survives a power loss.
-    fn keep_for_retry(&self, draft: &mut Draft, error: &FileError) -> Result<()> {
-        // A file lock that its program has released stays in force until the drafts that were written under it are
-        // published. Waiting for a quorum is worth that. But another error, such as a full disk, could block the lock
-        // for long. So the draft is fenced: it may only be set aside from now on, which lets the lock go.
-        let is_released = |locker: &Locker| self.context.leases.held().holder(*locker).is_none();
-        if !error.is_temporary() && draft.state.edits.lock_owners.iter().any(is_released) {
-            draft.state.stage = draft.state.stage.fenced();
-        }
-        let is_first_failure = !draft.state.stage.is_overdue();
-        // If the file of an overdue draft is gone, the retry was setting the draft aside. `NoRoom` would drop it
-        // instead.
-        let file_has_name =
-            || matches!(self.context.tree.named(draft.instance().file), Ok(Some(_)));
-        let lacks_room = error.errno() == libc::ENOSPC && (is_first_failure || file_has_name());
-        if is_first_failure && !lacks_room {
-            // The cluster may delete the draft's unchanged pieces before the retry, so keep local copies.
-            copy_tree_pieces(&self.context.tree, draft);
-        }
-        let failure = if lacks_room { Failure::NoRoom } else { Failure::Other };
-        Ok(draft.mark_overdue_and_sync(failure)?)
+    /// Schedules dropping the kernel's pages of the file, which still show `old_draft`.
+    fn invalidate_kernel_cache(&self, open: &Arc<OpenFile>, draft: &Draft, old_draft: Draft) {
+        self.context.notifier.changed_beneath_kernel(open, draft, Some(old_draft));
     }
 }

@@ -27,7 +27,7 @@ use crate::tree::{Tree, VERDICT_TIMEOUT};
 use litefs_py_commit::{AnnouncedBatch, RecordStore};
 use litefs_py_logic::pending::UncommittedRecords;
 
-/// The link between the records of this node and the send queues of their applications.
+/// The link between the records of this node and the send queues of their applications, which do the committing.
 pub struct Committer {
     tree: Arc<Tree>,
     /// Commits transactions of the tree. It is used here only to fold.
@@ -61,16 +61,18 @@ impl Committer {
             .records_after(|directory| cluster.last_logged_record_number(directory))
     }
 
+    /// Returns the uncommitted records of one directory in one epoch, if there are any.
     pub fn uncommitted_run_of(&self, writer: &SoleWriter) -> Option<RecordRun> {
         self.uncommitted_runs().into_iter().find(|run| run.writer == *writer)
     }
 
     /// Returns the age of the oldest uncommitted record whose call may have returned, or `None` if there is none.
+    // RENAME age -> oldest_uncommitted_age
     pub fn age(&self) -> Option<Duration> {
         self.uncommitted_runs().iter().filter_map(RecordRun::age).max()
     }
 
-    /// Asks the send queue to send the records of this writer (a directory in one epoch) in time.
+    /// Asks the send queue to send the records of this writer (a directory in one epoch), although no call waits for them.
     pub fn send_soon(&self, writer: &SoleWriter) {
         let send_queues = self.tree.databases.cluster().pending();
         send_queues.send_records_soon(writer.epoch);
@@ -86,7 +88,7 @@ impl Committer {
     /// Hands the *stranded* records of ended epochs to the send queues, where they end as lost. Call it periodically.
     ///
     /// A record is stranded if a reboot has destroyed a database transaction that came before it. It must not take effect
-    /// without that transaction, so it is held back for as long as the log would accept it.
+    /// without that transaction, so it is held back until its epoch has ended, and the log refuses it.
     pub fn release_stranded(&self) {
         let send_queues = self.tree.databases.cluster().pending();
         let has_released_any =
@@ -121,11 +123,13 @@ impl Committer {
         let cluster = self.tree.databases.cluster();
         let send_queues = cluster.pending();
         self.wait_for(&send_queues.records_preceding(path)).await?;
+        // The log's *verdict* accepts or refuses each of the transactions.
         let are_commits_accepted = cluster.commit_pending(path, VERDICT_TIMEOUT).await?;
         let has_loss = !are_commits_accepted || self.tree.own_records.has_loss_at(path);
         // A loss is remembered for the life of the daemon. But if this node has the right to run the application again
         // (its grant), the new processes must be able to sync.
-        if has_loss && self.tree.check_grant(path).is_err() {
+        let runs_here = || self.tree.check_grant(path).is_ok();
+        if has_loss && !runs_here() {
             return Err(lost_error());
         }
         Ok(())
@@ -133,13 +137,13 @@ impl Committer {
 
     /// Sends these records now, and waits until each is committed or lost.
     async fn wait_for(&self, records: &[UncommittedRecords]) -> Result<()> {
-        let has_fold_failed = !self.tree.databases.cluster().commit_records(records).await?;
-        if has_fold_failed {
-            // The send queue does not report why. A second fold either succeeds, or gives the caller the cause, such as
-            // a full disk.
-            return self.tree_queue.fold().await;
+        let are_all_decided = self.tree.databases.cluster().commit_records(records).await?;
+        if are_all_decided {
+            return Ok(());
         }
-        Ok(())
+        // The send queue's fold has failed, and it does not report why. A second fold either succeeds, or gives the
+        // caller the cause, such as a full disk.
+        self.tree_queue.fold().await
     }
 
     /// Syncs the records to this node's disk, so that they survive a power loss while they cannot be committed.
@@ -170,8 +174,8 @@ impl RecordStore for Committer {
         Box::pin(async move { self.tree_queue.fold().await.is_ok() })
     }
 
-    /// The send queue calls this repeatedly while no quorum answers. It syncs only if there are new records, so that a
-    /// long outage does not wear the disk.
+    /// Does [`Committer::sync_records`] for the send queue, which calls this repeatedly while no quorum answers. It syncs
+    /// only if there are new records, so that a long outage does not wear the disk.
     fn sync_to_disk(&self) {
         let mut synced = self.synced_generation.lock();
         let generation = Some(self.tree.own_records.generation());

@@ -3,6 +3,10 @@
 //! A *record* describes one change of the files in the directory of an application that runs on this node. It is lost if
 //! the application's stay on this node, its *epoch*, ends before the record has reached the Raft log.
 //!
+//! The next transaction of the *tree*, the replicated database of all ordinary files, handles each [`RecordRun`] of lost
+//! records, which are those of one directory and epoch. It calls [`set_aside_lost`], which changes the tree's
+//! [`Tables`], and then [`OwnRecords::note_loss`], which changes only this node's memory.
+//!
 //! # Rules
 //!
 //! - **Records end with their epoch.** The log accepts records only in their epoch, so lost ones never take effect. Their
@@ -18,10 +22,10 @@ use crate::error::Result;
 use crate::tables::{Action, FileId, NewContent, Permissions, PieceId, Tables};
 use litefs_py_base::applications::is_within;
 
-/// Stores in `lost+found` the last version of each file that the `lost` records have written. `owner` owns the
-/// directories there. Returns the ids of the files that the records would have created, for [`OwnRecords::note_loss`].
+/// Stores in `lost+found` the last version of each file that the `lost` records have written, and marks the records as
+/// done with. `owner` owns the directories there. Returns the ids of the files that the records would have created.
 ///
-/// This concerns only records with [`Durability::WriteBehind`], whose `close` has returned without waiting for a
+/// Content is saved only for records with [`Durability::WriteBehind`], whose `close` has returned without waiting for a
 /// quorum. For any other record, the open file still has the content, and saves it by itself.
 pub fn set_aside_lost(
     tables: &Tables<'_>,
@@ -32,6 +36,7 @@ pub fn set_aside_lost(
     // The last change of each file so far, and the ids of all its pieces (64 KiB each) after that change.
     let mut versions = BTreeMap::<FileId, (NewContent, Vec<PieceId>)>::new();
     for record in &lost.records {
+        // The bytes are one encoded record. The decoder is that for entries of the log, which can have several.
         let actions =
             Record::decode_all(&record.bytes)?.into_iter().flat_map(|decoded| decoded.actions);
         for action in actions {
@@ -64,8 +69,8 @@ pub fn set_aside_lost(
             "an application has moved before a file was replicated; the file is set aside"
         );
     }
-    // The mark is the number of the last applied record. With it raised, these records are never replayed, and their
-    // node drops them.
+    // The tree has a *mark* for each node and directory, and all nodes skip the records up to that number. So these
+    // records are never replayed, and this node drops them.
     tables.marks().raise(tables.node(), &lost.writer.directory, lost.last_number())?;
     Ok(created_ids)
 }

@@ -25,6 +25,7 @@ mod overlay;
 mod own;
 mod record;
 mod recorder;
+mod replay;
 mod reservations;
 mod run;
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! rising number. Its [`SoleWriter`] names the directory and the *epoch*, which is one stay of the application here.
 //!
 //! 1. [`OwnRecords::add`] stores a new record.
-//! 2. [`OwnRecords::records_after`] selects it to be shown to programs, and to be sent to the Raft log.
+//! 2. [`OwnRecords::records_after`] selects it to be sent to the Raft log, and to be laid over what programs here read.
 //! 3. [`OwnRecords::drop_folded`] forgets it once it is *folded*: its effect is in the *tree*, the replicated SQLite
 //!    database of all ordinary files.
 //!
@@ -38,7 +38,7 @@ const JOURNAL_BYTES_MAX: u64 = 8 << 20;
 pub(super) struct State {
     by_writer: BTreeMap<SoleWriter, VecDeque<Arc<OwnRecord>>>,
     journal: Journal,
-    /// For each directory, the last records whose epoch ended before they were committed ([`super::lost`]).
+    /// For each directory, the last records whose epoch ended before they were committed. [`super::lost`] maintains this.
     pub(super) losses: BTreeMap<String, Loss>,
     /// The number of the first stranded record of each writer. All later ones are stranded too.
     stranded: BTreeMap<SoleWriter, i64>,
@@ -46,8 +46,8 @@ pub(super) struct State {
 
 /// The records of this node that the stored tree does not have yet.
 ///
-/// A record stays here after its batch is committed, because this node may not have applied that batch yet. The mutex
-/// is never held while the tree is read, so a database's COMMIT can ask for the records without a long wait.
+/// A record stays here after the Raft log has committed it, because this node may not have applied that entry yet. The
+/// mutex is never held while the tree is read, so a database's COMMIT can ask for the records without a long wait.
 pub struct OwnRecords {
     pub(super) state: Mutex<State>,
     generation: AtomicU64,
@@ -66,7 +66,8 @@ impl OwnRecords {
         Ok(Self { state: Mutex::new(state), generation: AtomicU64::new(0) })
     }
 
-    /// Strands the records that follow a destroyed pending commit. The closure says which epochs had such commits.
+    /// Strands the records that follow a destroyed pending commit. The closure says which epochs had such commits. Call it
+    /// once, after [`Self::load`].
     pub fn strand(&self, has_destroyed_commits: impl Fn(u64) -> bool) {
         let State { by_writer, stranded, .. } = &mut *self.state.lock();
         for (writer, records) in
@@ -79,8 +80,8 @@ impl OwnRecords {
         }
     }
 
-    /// Ends the stranding for epochs that are over, and returns whether there were any. The log refuses records of such
-    /// an epoch, so the next fold saves their content in `lost+found`.
+    /// Ends the stranding for epochs that are over, and returns whether there were any. Step 2 then selects their records
+    /// again. They can no longer take effect, so the next transaction of the tree saves their content in `lost+found`.
     pub fn release_stranded(&self, has_ended: impl Fn(u64) -> bool) -> bool {
         self.state.lock().stranded.extract_if(.., |writer, _| has_ended(writer.epoch)).count() > 0
     }
@@ -89,7 +90,7 @@ impl OwnRecords {
         self.state.lock().by_writer.is_empty()
     }
 
-    /// Returns a counter that rises with each new record.
+    /// Returns a counter that rises with each new record, by which a caller can tell whether [`Self::sync`] is needed again.
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::SeqCst)
     }

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 
 use super::committer::Committer;
 use super::record::{Durability, SoleWriter};
-use super::reservations::{Crossing, NumbersNeeded, RESERVED_NUMBERS, Reservations};
+use super::reservations::{Crossing, RESERVED_NUMBERS, ReservationConditions, Reservations};
 use crate::error::Result;
 use crate::lost_locks::LockCheck;
 use crate::queue::{ChangeKind, CommitQueue};
@@ -129,10 +129,12 @@ impl Recorder {
     ) -> Result<T> {
         let writers: BTreeSet<Option<SoleWriter>> =
             scope.entries.iter().map(|entry| self.writer_of(*entry)).collect();
-        // Entries with different writers lie on both sides of the border of an application's directory. No record can be
-        // made while this guard lives, so such a change always ends in the transaction on the last line.
+        // Entries with different writers lie on both sides of the border of an application's directory. While this guard
+        // lives, `reservations` gives out no numbers to anybody. So `reserve_and_record` below returns `None`, and such a
+        // change always ends in the transaction on the last line.
         let _crossing = (writers.len() > 1).then(|| Crossing::begin(&self.reservations));
         if let Some(Some(writer)) = writers.first() {
+            // The kernel may keep a directory locked during this call, which limits how its wait may end.
             let wait = VerdictWait::in_directory(&self.tree);
             // A record cannot be taken back, and the kernel keeps the directory locked while the call waits for it. So
             // a call that will wait first confirms that a quorum answers.
@@ -221,7 +223,8 @@ impl Recorder {
         work: &dyn Fn(&Tables<'_>) -> Result<T>,
     ) -> Result<Option<(T, i64)>> {
         let mut reservations = self.reservations.lock();
-        let Some(numbers) = reservations.numbers(self.numbers_needed(writer, scope.numbers_above))
+        let Some(numbers) =
+            reservations.numbers(self.reservation_conditions(writer, scope.numbers_above))
         else {
             return Ok(None);
         };
@@ -235,11 +238,18 @@ impl Recorder {
             }
             work(tables).map(Some)
         };
-        self.tree.record(writer, numbers, (durability, scope.kind.reserve_bytes()), &work_if_within)
+        let free_bytes_min = scope.kind.reserve_bytes();
+        self.tree.record(writer, numbers, (durability, free_bytes_min), &work_if_within)
     }
 
-    fn numbers_needed<'a>(&self, writer: &'a SoleWriter, above: i64) -> NumbersNeeded<'a> {
-        NumbersNeeded {
+    /// Returns what a reservation has to match. A transaction that has timed out may still be committed, and conflict with
+    /// a record. So it voids the reservation, and the transaction that makes the next one settles its fate.
+    fn reservation_conditions<'a>(
+        &self,
+        writer: &'a SoleWriter,
+        above: i64,
+    ) -> ReservationConditions<'a> {
+        ReservationConditions {
             writer,
             numbers_above: above,
             timed_out_commits: self.tree.timed_out_commits(),
@@ -248,18 +258,18 @@ impl Recorder {
 
     /// Makes sure that the writer has enough numbers above `above`, and commits a new reservation otherwise.
     ///
-    /// The tree has a *mark* for this node and directory: all nodes skip the records up to that number. The reservation
-    /// raises it to just below the new numbers. This voids any records that this node has forgotten in a power loss, and
-    /// that may still be on their way to the log.
+    /// A reservation also voids any records that this node has forgotten in a power loss, and that may still be on their
+    /// way to the log. For that it raises the tree's *mark* for this node and directory to just below the new numbers. All
+    /// nodes skip the records up to the mark.
     async fn reserve(&self, writer: &SoleWriter, above: i64) -> Result<()> {
-        if self.reservations.lock().check_or_discard(self.numbers_needed(writer, above)) {
+        if self.reservations.lock().keep_if_usable(self.reservation_conditions(writer, above)) {
             return Ok(());
         }
         // The new mark also voids all numbers of earlier reservations. So only one reservation may be under way, and
         // another task may have made it while this one waited for the mutex.
         let _reserving = self.reserving.lock().await;
-        let need = self.numbers_needed(writer, above);
-        if self.reservations.lock().check_or_discard(need) {
+        let conditions = self.reservation_conditions(writer, above);
+        if self.reservations.lock().keep_if_usable(conditions) {
             return Ok(());
         }
         let directory = writer.directory.clone();
@@ -268,7 +278,7 @@ impl Recorder {
             tables.marks().raise(tables.node(), &directory, numbers.start - 1).map(|()| numbers)
         };
         let numbers = self.queue.submit(ChangeKind::Small, allocate).await?;
-        self.reservations.lock().add(need, numbers);
+        self.reservations.lock().add(conditions, numbers);
         Ok(())
     }
 }

@@ -1,19 +1,23 @@
-//! The numbers that this node has reserved for its next [records](super).
+//! The numbers that this node has reserved for its next records.
 //!
-//! The ids of files, their versions and the numbers of records all come from one counter in the *tree*, the replicated
-//! SQLite database of all ordinary files. Only a transaction can raise that counter, and a record is made without one. So
-//! a transaction reserves a range in advance, for one application's directory and one *epoch* (its stay on this node).
+//! A change of ordinary files is normally a transaction of the *tree*, their replicated SQLite database. But while an
+//! application runs on this node, which is one *epoch*, the node is the only writer of its directory ([`SoleWriter`]). It
+//! then applies a change locally, and replicates a small description of it, a *record*, which all nodes replay later.
 //!
-//! Without numbers no record can be made, so withholding them also keeps the following rule.
+//! A record needs numbers: for itself, and for new files and versions. They come from one counter in the tree, which only
+//! a transaction can raise. So a transaction reserves a range in advance, for one directory and one epoch. Without
+//! numbers no record can be made, so withholding them also keeps the following rule.
 //!
 //! # Rules
 //!
-//! - **No record is made beside an undecided transaction.** A record must apply whether or not such a transaction is
-//!   committed. Otherwise a `mkdir` could time out and be committed after all, and the record of the retry would make the
-//!   same name a second time. Two kinds of transaction may change an application's directory:
-//!   - A rename or link into or out of it. There are no numbers during such a [`Crossing`].
-//!   - A transaction of this node that has timed out. It voids the reservation. Once a new one is committed, the earlier
-//!     transaction is either committed too, or can no longer be, because it was built on an older tree.
+//! - **No record is made beside an undecided transaction.** The record would be replayed after that transaction, if that
+//!   is committed, and might no longer fit. For example, a `mkdir` could time out and be committed after all, and the
+//!   record of the retry would make the same name a second time. Two kinds of transaction may change an application's
+//!   directory:
+//!   - A rename or link across its border, that is, into or out of it. There are no numbers during such a [`Crossing`].
+//!   - A transaction of this node that has timed out. It voids the reservation, so the next record needs a new one, which
+//!     is a transaction too. When that is committed, the timed-out transaction is decided: either it came first, or it
+//!     will be refused, because it was built on an older tree.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,11 +30,11 @@ use super::record::SoleWriter;
 pub const RESERVED_NUMBERS: i64 = 8192;
 const RECORD_NUMBERS_MAX: i64 = 512;
 
-/// What the next record requires of a reservation.
+/// The present circumstances, which a reservation has to match to be usable.
 #[derive(Clone, Copy)]
-pub struct NumbersNeeded<'a> {
+pub struct ReservationConditions<'a> {
     pub writer: &'a SoleWriter,
-    /// The numbers must be higher than this.
+    /// The numbers must be higher than this. It is the version that the record replaces, if any, because versions rise.
     pub numbers_above: i64,
     /// How many transactions of this daemon have timed out without an outcome so far. A reservation from before the
     /// last of them is unusable.
@@ -48,42 +52,46 @@ struct Reservation {
 #[derive(Default)]
 pub struct Reservations {
     by_directory: BTreeMap<String, Reservation>,
-    /// How many changes across a border are under way.
+    /// How many [`Crossing`]s are under way. Each one holds up the records of all directories.
     crossings: usize,
 }
 
 impl Reservations {
-    /// Stores a new reservation. `need` must be from before the transaction that has reserved the numbers.
-    pub fn add(&mut self, need: NumbersNeeded<'_>, numbers: Range<i64>) {
+    /// Stores a new reservation. `conditions` must be from before the transaction that has reserved the numbers, so that a
+    /// timeout during that transaction voids them.
+    pub fn add(&mut self, conditions: ReservationConditions<'_>, numbers: Range<i64>) {
         let reservation = Reservation {
-            epoch: need.writer.epoch,
+            epoch: conditions.writer.epoch,
             numbers,
-            timed_out_commits: need.timed_out_commits,
+            timed_out_commits: conditions.timed_out_commits,
         };
-        self.by_directory.insert(need.writer.directory.clone(), reservation);
+        self.by_directory.insert(conditions.writer.directory.clone(), reservation);
     }
 
-    /// Returns whether the directory's reservation meets `need`. If it does not, this drops it, so that no record is
-    /// made until there is a new one.
-    pub fn check_or_discard(&mut self, need: NumbersNeeded<'_>) -> bool {
-        let is_usable = self.by_directory.get(&need.writer.directory).is_some_and(|reserved| {
-            reserved.epoch == need.writer.epoch
-                && reserved.numbers.start > need.numbers_above
-                && reserved.numbers.end - reserved.numbers.start >= RECORD_NUMBERS_MAX
-                && reserved.timed_out_commits == need.timed_out_commits
-        });
+    /// Drops the directory's reservation unless it matches `conditions` and has enough numbers left. Returns whether the
+    /// directory still has one.
+    pub fn keep_if_usable(&mut self, conditions: ReservationConditions<'_>) -> bool {
+        let is_usable =
+            self.by_directory.get(&conditions.writer.directory).is_some_and(|reserved| {
+                reserved.epoch == conditions.writer.epoch
+                    && reserved.numbers.start > conditions.numbers_above
+                    && reserved.numbers.end - reserved.numbers.start >= RECORD_NUMBERS_MAX
+                    && reserved.timed_out_commits == conditions.timed_out_commits
+            });
         if !is_usable {
-            self.by_directory.remove(&need.writer.directory);
+            self.by_directory.remove(&conditions.writer.directory);
         }
         is_usable
     }
 
     /// Returns the unused numbers, or `None` if no record may be made now. The caller removes those that it uses.
-    pub fn numbers(&mut self, need: NumbersNeeded<'_>) -> Option<&mut Range<i64>> {
-        if self.crossings > 0 || !self.check_or_discard(need) {
+    pub fn numbers(&mut self, conditions: ReservationConditions<'_>) -> Option<&mut Range<i64>> {
+        if self.crossings > 0 || !self.keep_if_usable(conditions) {
             return None;
         }
-        self.by_directory.get_mut(&need.writer.directory).map(|reserved| &mut reserved.numbers)
+        self.by_directory
+            .get_mut(&conditions.writer.directory)
+            .map(|reserved| &mut reserved.numbers)
     }
 
     pub fn begin_crossing(&mut self) {
@@ -120,21 +128,22 @@ mod tests {
     fn no_record_is_made_beside_a_transaction_that_it_may_not_fit() {
         let writer = SoleWriter { directory: "web".into(), epoch: 7 };
         let later = SoleWriter { epoch: 8, ..writer.clone() };
-        let need = NumbersNeeded { writer: &writer, numbers_above: 0, timed_out_commits: 0 };
+        let conditions =
+            ReservationConditions { writer: &writer, numbers_above: 0, timed_out_commits: 0 };
         let mut reservations = Reservations::default();
         for other in [
-            NumbersNeeded { timed_out_commits: 1, ..need },
-            NumbersNeeded { numbers_above: 100, ..need },
-            NumbersNeeded { writer: &later, ..need },
+            ReservationConditions { timed_out_commits: 1, ..conditions },
+            ReservationConditions { numbers_above: 100, ..conditions },
+            ReservationConditions { writer: &later, ..conditions },
         ] {
-            reservations.add(need, 100..1000);
+            reservations.add(conditions, 100..1000);
             reservations.begin_crossing();
-            assert_eq!(reservations.numbers(need), None);
+            assert_eq!(reservations.numbers(conditions), None);
             reservations.end_crossing();
-            assert_eq!(reservations.numbers(need), Some(&mut (100..1000)));
+            assert_eq!(reservations.numbers(conditions), Some(&mut (100..1000)));
             assert_eq!(reservations.numbers(other), None);
             assert_eq!(
-                reservations.numbers(need),
+                reservations.numbers(conditions),
                 None,
                 "the next reservation raises the mark above these numbers"
             );

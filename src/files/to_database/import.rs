@@ -42,7 +42,7 @@ impl ToDatabase {
                 .map(|()| Outcome::IsDatabase)
                 .map_err(FileError::from),
             Ok(Err(rejection)) => {
-                self.rejection.note(versions_of(parts), &rejection.0);
+                self.last_rejection.note(versions_of(parts), &rejection.0);
                 Ok(Outcome::StaysOrdinary(rejection))
             }
             Err(error) => Err(error),

@@ -7,48 +7,39 @@
 //!
 //! The conversion waits for SQLite's first lock, because until then a copy may be incomplete: `cp -a` closes the main
 //! file first, which is a valid database that lacks the transactions in its WAL. At that lock,
-//! [`ToDatabase::turn_into_database`] commits this node's writes to the parts, and inspects them. There are three
-//! cases:
+//! [`ToDatabase::turn_into_database`] takes three steps:
 //!
-//! - **The file has SQLite's pages** ([`Step::ToDatabase`]). The node takes the *conversion lock*, a file lock that
-//!   keeps the programs of all nodes away. It [`import`]s the parts as a database, and a second commit then drops
-//!   their content ([`parts`]). So nothing is lost if the node dies in between.
-//! - **The file is empty** ([`Step::ToEmptyDatabase`]). It becomes a database that only this node knows until its first
-//!   commit ([`empty`]).
-//! - **The file cannot be a database** ([`Rejection`]), or a program has a byte-range lock on it ([`FileUse::Used`]).
-//!   It stays ordinary ([`Step::Stay`]).
-//!
-//! [`Form::step`] chooses among these from the file's content and its locks. While another conversion holds the
-//! conversion lock, it returns [`Step::Wait`].
+//! 1. It *publishes* (commits) the writes to the parts that only this node has ([`local_writes`]).
+//! 2. It leaves early in the cases that are cheap to recognise. SQLite asks again with each transaction on a file that
+//!    stays ordinary.
+//! 3. It inspects the parts in one transaction, which has the last word, and converts them if it can ([`convert`]).
 //!
 //! # Rules
 //!
 //! - **A conversion drops no byte.** A file becomes a database together with its WAL or journal, and keeps its inode.
 //!   It is converted only if no byte is dropped, and no program goes on using it as an ordinary file. Otherwise one
-//!   SELECT could hide the file into which Turso, an engine with locks of its own, still commits.
+//!   SELECT could turn a file into a database while Turso, an engine with locks of its own, still commits to the file.
+//!   Nobody would see those commits.
 
+mod convert;
 mod empty;
 mod import;
+mod local_writes;
 mod parts;
 mod rejection;
 
 use std::sync::Arc;
 
 use super::context::Context;
-use super::conversion_lock::{ConversionLocks, await_conversion, use_by_locks};
-use super::error::{FileError, Result};
+use super::conversion_lock::{ConversionLocks, use_by_locks};
+use super::error::Result;
 use super::instance::FileInstance;
-use super::open::OpenFile;
-use super::publish::{Cause, Publisher};
+use super::publish::Publisher;
 use super::queue::ChangeKind;
 use super::tables::{FileId, Tables};
-use super::to_file::find_node_with_user;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::file_api::Databases;
-use litefs_py_commit::{IgnoredPrograms, Usage};
-use litefs_py_logic::life_cycle::{Call, Content, FileUse, Form, Step};
-use parts::{PARTS, Parts, drop_parts, find_parts, versions_of};
-use rejection::{IN_USE, LastRejection, Rejection, find_rejection, name_of};
+use litefs_py_logic::life_cycle::FileUse;
+use rejection::{LastRejection, Rejection, name_of};
 
 /// The program that asks for SQLite's first lock.
 #[derive(Clone, Copy)]
@@ -58,16 +49,6 @@ pub struct SqliteCaller {
     pub thread: u32,
     /// The FUSE handle through which it locks.
     pub handle: u64,
-}
-
-/// What [`ToDatabase::inspect`] has found out about a file.
-struct Inspection {
-    /// What has to happen to the file before SQLite gets its lock.
-    step: Step,
-    rejection: Option<Rejection>,
-    /// The caller owns the file, and has opened it for writing.
-    is_writing_owner: bool,
-    parts: Arc<Parts>,
 }
 
 /// How an attempt to convert a file has ended.
@@ -90,7 +71,7 @@ pub struct ToDatabase {
     conversion_locks: ConversionLocks,
     /// Commits the writes to an open file that only this node has so far.
     publisher: Arc<Publisher>,
-    rejection: LastRejection,
+    last_rejection: LastRejection,
 }
 
 impl ToDatabase {
@@ -99,7 +80,7 @@ impl ToDatabase {
             context: Arc::clone(context),
             conversion_locks: ConversionLocks::new(&context.leases),
             publisher: Arc::clone(publisher),
-            rejection: LastRejection::default(),
+            last_rejection: LastRejection::default(),
         }
     }
 
@@ -118,10 +99,11 @@ impl ToDatabase {
     ) -> Result<Option<DatabaseName>> {
         let open = self.context.open_files.get(instance)?;
         let file = instance.file;
+        // A file with a byte-range lock is in use as an ordinary file, and stays one.
         if self.is_range_locked_here(file)? {
             return Ok(None);
         }
-        self.publish(&open, caller).await?;
+        self.publish_file(&open, caller).await?;
         if let Some(name) = self.database_of(file)? {
             return Ok(Some(name));
         }
@@ -142,6 +124,8 @@ impl ToDatabase {
                 return Ok(None);
             }
         };
+        // Only an unused file is about to be imported, which needs all its parts. For any other, the inspection gives
+        // the reason why it stays ordinary, or waits for the conversion that is under way.
         if file_use == FileUse::Unused {
             self.publish_parts(&name, caller).await?;
         }
@@ -161,180 +145,12 @@ impl ToDatabase {
             && self.context.tree.read(|tables| use_by_locks(tables, file))? == FileUse::Used)
     }
 
-    /// Inspects the file and carries out the resulting step. It begins again if another conversion or lock came first.
-    async fn convert_if_possible(
-        self: &Arc<Self>,
-        open: &OpenFile,
-        name: &DatabaseName,
-        caller: SqliteCaller,
-    ) -> Result<Outcome> {
-        let file = open.instance.file;
-        // Keep this node's programs from writing the file until the outcome is known.
-        let _writer = open.writer.lock().await;
-        // `handles` says for each open handle whether it may write.
-        let writes = open.draft.lock().state.handles.get(&caller.handle) == Some(&true);
-        loop {
-            let Some(inspection) = self.inspect(file, name, caller.uid, writes).await? else {
-                // Somebody else has converted the file meanwhile.
-                return Ok(Outcome::IsDatabase);
-            };
-            match inspection.step {
-                // Another conversion is under way. The lock request fails with EAGAIN if that takes too long.
-                Step::Wait => await_conversion(&self.context.tree, file, libc::EAGAIN).await?,
-                Step::ToEmptyDatabase => {
-                    let databases = &self.context.tree.databases;
-                    databases.create(name).map_err(|errno| FileError::Errno(errno.0))?;
-                    return Ok(Outcome::IsDatabase);
-                }
-                Step::ToDatabase => {
-                    // `take` gets the lock only if it finds the file unused. Otherwise the inspection is outdated.
-                    let find_use = move |tables: &Tables<'_>| use_by_locks(tables, file);
-                    if self.conversion_locks.take(file, find_use).await? != FileUse::Unused {
-                        continue;
-                    }
-                    let outcome = self.import_and_drop_parts(name, inspection).await;
-                    self.conversion_locks.release(file).await;
-                    return outcome;
-                }
-                // Only `Stay` occurs for an ordinary file.
-                Step::Stay | Step::Refuse | Step::ToFile => {
-                    let rejection =
-                        inspection.rejection.unwrap_or_else(|| Rejection(IN_USE.to_owned()));
-                    return Ok(Outcome::StaysOrdinary(rejection));
-                }
-            }
-        }
-    }
-
-    /// Examines the file in a transaction on the newest tree. If it is empty and becomes a database, the files beside
-    /// it are removed at once. `None` means that it is a database already.
-    async fn inspect(
-        self: &Arc<Self>,
-        file: FileId,
-        name: &DatabaseName,
-        uid: u32,
-        writes: bool,
-    ) -> Result<Option<Inspection>> {
-        let name = name.clone();
-        let this = Arc::clone(self);
-        let inspect = move |tables: &Tables<'_>| {
-            let parts = find_parts(tables, &name)?;
-            // The file may have been renamed or replaced since its path was read.
-            let Some(main) = parts[0].clone().filter(|main| main.id == file) else {
-                return Err(FileError::Errno(libc::EAGAIN));
-            };
-            if this.context.tree.database_at(name.as_str().as_bytes())?.is_some() {
-                return Ok(None);
-            }
-            // This fails if the file belongs to an application that another node runs.
-            this.context.tree.check_grant_of_entry(tables, file)?;
-            let rejection = find_rejection(tables, &main, &parts, uid, writes)?
-                .or_else(|| this.rejection.reason_for(&versions_of(&parts)).map(Rejection));
-            let content = match (&rejection, main.size) {
-                (Some(_), _) => Content::Other,
-                (None, 0) => Content::Empty,
-                (None, _) => Content::Pages,
-            };
-            let step = Form::File(content, use_by_locks(tables, file)?).step(Call::SqliteLock);
-            let is_writing_owner = writes && uid == main.permissions.uid;
-            if step == Step::ToEmptyDatabase {
-                drop_parts(&this.context.tree, tables, &name, &parts, is_writing_owner)?;
-            }
-            Ok(Some(Inspection { step, rejection, is_writing_owner, parts: Arc::new(parts) }))
-        };
-        self.context.queue.submit_and_fetch(ChangeKind::Small, inspect).await
-    }
-
-    /// Imports the database, and then drops the content of its parts. The caller holds the conversion lock.
-    async fn import_and_drop_parts(
-        self: &Arc<Self>,
-        name: &DatabaseName,
-        inspection: Inspection,
-    ) -> Result<Outcome> {
-        let Inspection { is_writing_owner, parts, .. } = inspection;
-        let name_to_import = name.clone();
-        let parts_to_import = Arc::clone(&parts);
-        let this = Arc::clone(self);
-        let import = move || this.import(&name_to_import, &parts_to_import);
-        match self.context.slow_pool.try_run(import).await {
-            Ok(Outcome::StaysOrdinary(rejection)) => return Ok(Outcome::StaysOrdinary(rejection)),
-            // The error does not count if another node has imported the database first.
-            Err(error) if self.context.tree.database_at(name.as_str().as_bytes())?.is_none() => {
-                return Err(error);
-            }
-            _ => {}
-        }
-        // Drop the parts only while the database exists, because otherwise they are the only copy.
-        let owned_name = name.clone();
-        let tree = Arc::clone(&self.context.tree);
-        let tidy_up = move |tables: &Tables<'_>| match tree.databases.find(&owned_name) {
-            Some(_) => drop_parts(&tree, tables, &owned_name, &parts, is_writing_owner),
-            None => Ok(()),
-        };
-        self.context.queue.submit_and_fetch(ChangeKind::Small, tidy_up).await?;
-        Ok(Outcome::IsDatabase)
-    }
-
-    /// Commits the local writes to an open file, including those that other handles have stored through a mapping.
-    async fn publish(&self, open: &Arc<OpenFile>, caller: SqliteCaller) -> Result<()> {
-        let may_be_mapped = {
-            let mut openers = open.draft.lock().state.users.openers.clone().into_iter();
-            openers.any(|(handle, opener)| opener.is_read_write && handle != caller.handle)
-        };
-        if may_be_mapped {
-            // The kernel writes dirty pages back to the daemon before it drops them from its cache.
-            self.context.notifier.drop_cache(open).await?;
-        }
-        self.publisher.publish(open, Cause::Call(caller.thread)).await
-    }
-
-    /// Commits what programs on this node have written to the parts. Fails while a program on any node goes on writing
-    /// them.
-    async fn publish_parts(&self, name: &DatabaseName, caller: SqliteCaller) -> Result<()> {
-        for entry in
-            self.context.tree.read(|tables| find_parts(tables, name))?.into_iter().flatten()
-        {
-            for open in self.context.open_files.of_file(entry.id) {
-                self.publish(&open, caller).await?;
-            }
-        }
-        let is_writer = |usage: Usage| usage.is_written_as_file;
-        let writer = find_node_with_user(
-            &self.context.tree,
-            &self.context.slow_pool,
-            name,
-            is_writer,
-            IgnoredPrograms::Nobody,
-        );
-        let Some(node) = writer.await? else { return Ok(()) };
-        let why =
-            format!("a program on {node} is writing {name} without SQLite; let it close the file");
-        Err(FileError::refused(libc::EAGAIN, why))
-    }
-
     /// Logs why a file stays ordinary, unless the last such message was about the same file.
     fn warn_stays_ordinary(&self, file: FileId, path: &[u8], Rejection(why): &Rejection) {
-        let last_warned_about = self.rejection.replace_logged(file);
+        let last_warned_about = self.last_rejection.replace_logged(file);
         if last_warned_about != file {
             let path = String::from_utf8_lossy(path);
             tracing::warn!(%path, "SQLite uses this file as an ordinary file, which is slow: {why}");
         }
-    }
-
-    /// Whether a program on this node is in the middle of copying this database, or has a file beside it open for
-    /// writing.
-    pub(super) fn is_written(&self, name: &DatabaseName) -> bool {
-        let entries = self.context.tree.read(|tables| find_parts(tables, name)).unwrap_or_default();
-        let mut entries =
-            PARTS.iter().zip(entries).filter_map(|(suffix, entry)| Some((suffix, entry?)));
-        entries.any(|(suffix, entry)| {
-            self.context.open_files.of_file(entry.id).iter().any(|open| {
-                let state = &open.draft.lock().state;
-                let is_kept_open = !suffix.is_empty() && state.has_writer();
-                // The writes of a fenced file will never be committed to it, for example because its program lost a
-                // lock.
-                (state.is_unpublished() || is_kept_open) && !state.stage.is_fenced()
-            })
-        })
     }
 }

@@ -1,8 +1,14 @@
-//! Finds the ordinary files that make up a database, and drops them once the database has been imported.
+//! Finds the ordinary files that make up a database, and cleans them up once the database has been made from them.
 //!
 //! The *parts* are the main file and any `-wal`, `-journal` and `-shm` beside it. Each is an [`Entry`] of the *tree*,
-//! the internal database of all ordinary files. The main file's entry stays without content, hidden by the database,
-//! for which it holds the mode, owner, times and inode number. The other parts are removed.
+//! the internal database of all ordinary files. [`drop_parts`] does this with them:
+//!
+//! - The main file is emptied. Its entry stays, hidden by the database, for which it holds the mode, owner, times and
+//!   inode number. If it was empty before, the database is new, and may get the default permissions of databases.
+//! - The other parts are removed, and so is a `-pos` file that was copied along with them.
+//!
+//! A database shows the time of its last commit as its modification time. To *pin* an entry's time to a commit makes it
+//! show the entry's time instead, for as long as that commit is the last one.
 
 use crate::attributes::{is_mtime_pinned, pin_mtime};
 use crate::database_entries::{file_of_database, find_main_entry};
@@ -25,13 +31,19 @@ pub fn find_parts(tables: &Tables<'_>, name: &DatabaseName) -> Result<Parts> {
     PARTS.iter().map(|suffix| tables.entries().at(format!("{name}{suffix}").as_bytes())).collect()
 }
 
+pub fn main_file_of(parts: &Parts) -> Option<&Entry> {
+    parts[0].as_ref()
+}
+
 pub fn versions_of(parts: &Parts) -> Vec<i64> {
     parts.iter().flatten().map(|entry| entry.version).collect()
 }
 
 /// Drops the parts of a new database. `imported` has their entries as they were when it was made from them. A part that
-/// was written since is kept in `lost+found`. `is_writing_owner` says that the calling program's user owns the main
-/// file, and has opened it for writing.
+/// was written since is kept in `lost+found`.
+///
+/// `is_writing_owner` says that the program whose lock has caused the conversion has the main file open for writing,
+/// and that its user owns that file. The permissions and `-pos` are the owner's, so they are changed only then.
 pub fn drop_parts(
     tree: &Tree,
     tables: &Tables<'_>,
@@ -39,41 +51,58 @@ pub fn drop_parts(
     imported: &Parts,
     is_writing_owner: bool,
 ) -> Result<()> {
-    let id = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.id);
     let last_commit = tree.databases.find(name).and_then(|database| database.commit_time());
+    let imported_main = main_file_of(imported);
     // Do nothing if the path has another main file by now.
-    if id(&find_main_entry(tables, name)?) != id(&imported[0]) {
+    if find_main_entry(tables, name)?.map(|main| main.id) != imported_main.map(|main| main.id) {
         return Ok(());
     }
-    for (suffix, imported_entry) in PARTS.iter().zip(imported) {
-        let Some(mut entry) = file_of_database(tables, name, suffix)? else { continue };
-        let is_main = suffix.is_empty();
-        let is_newer = imported_entry.as_ref().is_none_or(|old| old.version != entry.version);
+    if let Some(main) = file_of_database(tables, name, "")? {
+        let is_changed = is_changed_since_import(&main, imported_main);
         // The database may already be on its way back to an ordinary file (`crate::to_file`). That copies its content
-        // into the main entry and pins the modification time. Such content must stay.
-        if is_newer
-            && is_main
-            && last_commit.is_some_and(|time| is_mtime_pinned(&entry, time.unix_ms))
-        {
+        // into the main file, and pins the time to the last commit. Such content must stay.
+        if is_changed && last_commit.is_some_and(|commit| is_mtime_pinned(&main, commit.unix_ms)) {
             return Ok(());
         }
-        if entry.size > 0 && is_newer && *suffix != "-shm" {
-            keep_in_lost_and_found(tree, tables, name, &entry)?;
-        }
-        if !is_main {
-            tables.entries().remove(&entry, ExpectedKind::File)?;
-        } else if entry.size > 0 {
-            // While the import is still the last commit, the database goes on showing the file's modification time.
-            if let Some(import) = last_commit.filter(|time| time.is_copy) {
-                pin_mtime(&mut entry, import.unix_ms);
+        if main.size > 0 {
+            if is_changed {
+                keep_in_lost_and_found(tree, tables, name, &main)?;
             }
-            drop_content(tables, entry)?;
-        } else if is_writing_owner && !is_newer {
-            give_default_permissions(tree, tables, entry)?;
+            // `is_copy` marks the commit of an import, which no program has written.
+            let import_ms =
+                last_commit.filter(|commit| commit.is_copy).map(|commit| commit.unix_ms);
+            empty_main_file(tables, main, import_ms)?;
+        } else if is_writing_owner && !is_changed {
+            give_default_permissions(tree, tables, main)?;
         }
     }
-    let owner = imported[0].as_ref().map(|main| main.permissions.uid);
+    remove_other_parts(tree, tables, name, imported)?;
+    let owner = imported_main.map(|main| main.permissions.uid);
     remove_copied_pos_file(tables, name, owner, is_writing_owner)
+}
+
+/// Whether a part has another version than the imported one, or did not exist at the import.
+fn is_changed_since_import(part: &Entry, imported: Option<&Entry>) -> bool {
+    imported.is_none_or(|imported| imported.version != part.version)
+}
+
+/// Removes all parts but the main file.
+fn remove_other_parts(
+    tree: &Tree,
+    tables: &Tables<'_>,
+    name: &DatabaseName,
+    imported: &Parts,
+) -> Result<()> {
+    for (suffix, imported_part) in PARTS.iter().zip(imported).skip(1) {
+        let Some(part) = file_of_database(tables, name, suffix)? else { continue };
+        // The `-shm` is only an index of the WAL, and never worth keeping.
+        let has_data = part.size > 0 && *suffix != "-shm";
+        if has_data && is_changed_since_import(&part, imported_part.as_ref()) {
+            keep_in_lost_and_found(tree, tables, name, &part)?;
+        }
+        tables.entries().remove(&part, ExpectedKind::File)?;
+    }
+    Ok(())
 }
 
 fn keep_in_lost_and_found(
@@ -92,8 +121,12 @@ fn keep_in_lost_and_found(
     Ok(())
 }
 
-/// Empties a file, and keeps its times.
-fn drop_content(tables: &Tables<'_>, mut entry: Entry) -> Result<()> {
+/// Empties the main file, and keeps its times. `import_ms` is the time of the import, if that is still the database's
+/// last commit. The database then goes on showing the file's modification time.
+fn empty_main_file(tables: &Tables<'_>, mut entry: Entry, import_ms: Option<i64>) -> Result<()> {
+    if let Some(import_ms) = import_ms {
+        pin_mtime(&mut entry, import_ms);
+    }
     let ctime_ns = entry.ctime_ns;
     tables.contents().set(&mut entry, &[], 0)?;
     tables.entries().set_ctime(entry.id, ctime_ns)?;

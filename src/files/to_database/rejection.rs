@@ -74,6 +74,7 @@ fn size_in_header(first_page: &[u8]) -> Option<u64> {
 
 /// Why certain versions of a file's parts are no database.
 struct RejectedVersions {
+    /// Version numbers come from one counter for all files, so they also identify the file.
     versions: Vec<i64>,
     why: String,
 }

@@ -78,7 +78,7 @@ impl Draft {
     }
 
     pub(super) fn set_piece(&mut self, index: usize, id: PieceId) -> io::Result<()> {
-        self.ensure_spool()?.write_pieces(index, &[id])?;
+        self.ensure_spool()?.write_piece_ids(index, &[id])?;
         self.pieces[index] = id;
         self.overwrites.remove(index);
         Ok(())

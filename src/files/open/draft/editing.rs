@@ -1,42 +1,31 @@
 //! Applies writes and truncations to a *draft*: an open file's version, plus the writes that only this node has.
 //!
-//! The content is a list of *pieces* of 64 KiB. A piece is a [`HOLE`], or [`LOCAL`] (in the *spool*, the draft's file
-//! on this node's disk), or stored in the cluster (any id above `HOLE`). Each edit takes the same steps:
+//! Each edit takes up to four steps:
 //!
-//! 1. It changes the bytes. Normally it [copies](super::copying) the touched pieces into the spool, and changes them
-//!    there. Only a small write into a large file skips the copy: its bytes are kept as an *overwrite* on top of
-//!    the cluster's piece.
-//! 2. It [lists the written range](super::written), because only those ranges are merged into a version that another
-//!    node commits meanwhile.
-//! 3. It saves the draft's metadata ([`Draft::finish_edit`]).
-//!
-//! A large draft is uploaded while it is written, and `sent` tracks that. So an edit forgets any upload of a piece that
-//! it changes. It also adds each piece that newly needs an upload to `sent.unsent_bytes`, an estimate by which a fast
-//! writer is slowed down.
-//!
-//! A draft is *overdue* after a failed attempt to *publish* (commit) it, and *fenced* if it may only go to
-//! `lost+found`.
+//! 1. It checks that it undoes no change of another node ([`Draft::refuse_if_unread_changes`]).
+//! 2. It [stores the bytes](super::spooling) in the *spool*, the draft's file on this node's disk. The content is a list
+//!    of *pieces* of 64 KiB, each of which is a [`HOLE`], [`LOCAL`] (in the spool), or stored in the cluster.
+//! 3. It [lists the written range](super::written). If another node commits a version meanwhile, the draft is *merged*
+//!    into it, which means that only the listed ranges are written onto that version.
+//! 4. It saves the draft's metadata, with the kind of [`Change`] that the draft now has ([`Draft::finish_edit`]). That
+//!    kind decides later how the draft is committed, and who wins a conflict.
 
 use std::ops::Range;
 use std::time::Instant;
 
-use super::{Draft, FREE_BYTES_MIN, LOCAL};
+use super::{Draft, LOCAL};
 use crate::error::{FileError, Result};
 use crate::open::changed_ranges::apply_mapped_pages;
-use crate::open::overwrites::by_piece;
-use crate::open::stage::Stage;
 use crate::open::state::Change;
-use crate::space::check_reserve;
-use crate::tables::{HOLE, PIECE_BYTES, check_size, now_ns};
+use crate::tables::{HOLE, PIECE_BYTES, now_ns};
 use crate::tree::Tree;
-use litefs_py_blocks::BLOCK_BYTES;
 
 impl Draft {
     /// Writes bytes at an offset.
     pub fn write(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
         let range = offset..offset + bytes.len() as u64;
         self.refuse_if_unread_changes(tree, &range)?;
-        self.overwrite_or_copy(tree, offset, bytes)?;
+        self.store_bytes(tree, offset, bytes)?;
         self.mark_written(range)?;
         self.finish_edit(tree, Change::Other)
     }
@@ -56,22 +45,24 @@ impl Draft {
     }
 
     /// Writes the `pages` that the kernel writes back from a memory mapping, but only the bytes that a program has
-    /// changed. Returns the offset of the first of these, or `None` if there is none. `earlier` are the replaced drafts
-    /// from which the kernel may have read the pages.
+    /// changed. Returns the offset of the first of these, or `None` if there is none.
+    ///
+    /// A merge gives the open file a new draft, while the mapping may still show an old one. `before_merges` are those
+    /// old drafts. A byte that equals theirs is only outdated, and is no change.
     pub fn write_mapped(
         &mut self,
         tree: &Tree,
         offset: u64,
         pages: &[u8],
-        earlier: &[Self],
+        before_merges: &[Self],
     ) -> Result<Option<u64>> {
         let read = |draft: &Self| draft.read(tree, offset, pages.len() as u64);
         let mut bytes = read(self)?;
-        let earlier = earlier.iter().map(read).collect::<Result<Vec<_>>>()?;
-        let changes = apply_mapped_pages(&mut bytes, pages, &earlier);
+        let outdated_pages = before_merges.iter().map(read).collect::<Result<Vec<_>>>()?;
+        let changes = apply_mapped_pages(&mut bytes, pages, &outdated_pages);
         let (Some(first), Some(last)) = (changes.first(), changes.last()) else { return Ok(None) };
         let start = offset + first.start as u64;
-        self.overwrite_or_copy(tree, start, &bytes[first.start..last.end])?;
+        self.store_bytes(tree, start, &bytes[first.start..last.end])?;
         for range in changes {
             self.mark_written(offset + range.start as u64..offset + range.end as u64)?;
         }
@@ -105,7 +96,8 @@ impl Draft {
             self.prepare_piece_for_edit(tree, (size / PIECE_BYTES) as usize)?;
         }
         self.resize(size)?;
-        // From the smallest size that the file has had, a merge keeps nothing of another node's version.
+        // A merge keeps nothing of another node's version beyond `truncated_to`. Truncating an empty file counts too,
+        // because that version need not be empty.
         if shrinks || size == 0 {
             self.state.edits.truncated_to =
                 Some(self.state.edits.truncated_to.map_or(size, |cut| cut.min(size)));
@@ -122,14 +114,15 @@ impl Draft {
         while position < end {
             let index = (position / PIECE_BYTES) as usize;
             let len = (PIECE_BYTES - position % PIECE_BYTES).min(end - position);
-            // Bytes in the spool are zeroed even if their piece becomes a hole. A later write makes the piece local
-            // again without clearing it, and the old bytes would reappear.
+            // If the spool has bytes of the piece, they are zeroed even if the piece becomes a hole. A later write makes
+            // the piece local again without clearing it, and the old bytes would reappear.
             let has_bytes_in_spool = self.pieces[index] == LOCAL || self.overwrites.has(index);
             let is_partly_zeroed = len < PIECE_BYTES && self.pieces[index] != HOLE;
             if has_bytes_in_spool || is_partly_zeroed {
                 self.copy_and_write(tree, position, &zeros[..len as usize])?;
             }
             if len == PIECE_BYTES {
+                // Any upload of the piece's old content is of no use now.
                 self.sent.forget(index);
                 self.set_piece(index, HOLE)?;
             }
@@ -137,80 +130,6 @@ impl Draft {
         }
         self.mark_written(range.start.min(end)..end)?;
         self.finish_edit(tree, Change::Other)
-    }
-
-    /// Stores a small write into a large file as an overwrite, and passes any other write to [`Self::copy_and_write`].
-    ///
-    /// An overwrite depends on the cluster's piece, which may be deleted before a delayed draft reaches `lost+found`.
-    /// Copying is cheap for a small file, so that risk is not taken there.
-    fn overwrite_or_copy(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
-        let range = offset..offset.saturating_add(bytes.len() as u64);
-        let can_take_overwrite = |(index, part): (usize, Range<u64>)| {
-            self.pieces[index] > HOLE && self.overwrites.has_room(index, &part)
-        };
-        let size = self.state.entry.size;
-        let is_overwrite = size > BLOCK_BYTES
-            && range.end <= size
-            && !range.is_empty()
-            // The draft is neither overdue nor fenced, and its file has a name.
-            && self.state.stage == Stage::Live
-            // The next daemon derives the overwrites from the written ranges, so their list must not fill up.
-            && !self.is_range_list_filling_up()
-            && by_piece(range.clone()).all(can_take_overwrite);
-        if !is_overwrite {
-            return self.copy_and_write(tree, offset, bytes);
-        }
-        check_reserve(&self.directory.path, FREE_BYTES_MIN)?;
-        for (index, _) in by_piece(range.clone()).filter(|(index, _)| !self.overwrites.has(*index))
-        {
-            // A write into a piece that cannot be read has to fail now, because it could never be published.
-            tree.read(|tables| tables.pieces().read(self.pieces[index]))?;
-        }
-        self.ensure_spool()?.write(offset, bytes)?;
-        for (index, part) in by_piece(range) {
-            let was_uploaded = self.sent.forget(index);
-            if was_uploaded || !self.overwrites.has(index) {
-                self.sent.unsent_bytes += PIECE_BYTES;
-            }
-            self.overwrites.add(index, part);
-        }
-        Ok(())
-    }
-
-    /// Copies the touched pieces into the spool and writes the bytes there. After a failure the size is as before.
-    fn copy_and_write(&mut self, tree: &Tree, offset: u64, bytes: &[u8]) -> Result<()> {
-        let old_size = self.state.entry.size;
-        let end = offset.saturating_add(bytes.len() as u64);
-        self.resize(old_size.max(end))?;
-        let mut touched = offset / PIECE_BYTES..end.div_ceil(PIECE_BYTES);
-        let copied =
-            touched.try_for_each(|index| self.prepare_piece_for_edit(tree, index as usize));
-        let written = copied.and_then(|()| Ok(self.ensure_spool()?.write(offset, bytes)?));
-        if written.is_err() {
-            self.resize(old_size)?;
-        } else {
-            // Note each 4 MiB range whose last byte this write has reached, so that its upload can begin early.
-            let filled_ranges = offset / BLOCK_BYTES..end / BLOCK_BYTES;
-            self.sent.filled.extend(filled_ranges.map(|range| range as usize));
-        }
-        written
-    }
-
-    /// Sets the size, and drops the pieces beyond it or adds holes.
-    fn resize(&mut self, size: u64) -> Result<()> {
-        check_size(size)?;
-        let old_count = self.pieces.len();
-        let new_count = size.div_ceil(PIECE_BYTES) as usize;
-        if size < self.state.entry.size {
-            self.ensure_spool()?.truncate(size)?;
-            self.sent.forget_from(new_count);
-            self.overwrites.remove_from(new_count);
-        }
-        self.ensure_spool()?
-            .write_pieces(old_count, &vec![HOLE; new_count.saturating_sub(old_count)])?;
-        self.pieces.resize(new_count, HOLE);
-        self.state.entry.size = size;
-        Ok(())
     }
 
     /// Ends each edit: sets the kind of change and the times, and saves the state.
@@ -230,7 +149,8 @@ impl Draft {
         Ok(self.save()?)
     }
 
-    /// Forgets the file locks that were noted for an edit which has changed nothing, because the draft depends on none.
+    /// Forgets the writer's file locks if the draft is still unchanged. They are noted before each edit, so that losing
+    /// one keeps the draft from being committed. But an edit that has changed nothing depends on no lock.
     pub fn forget_locks_if_unchanged(&mut self) {
         if self.state.change == Change::None {
             self.noted_locks = None;

@@ -10,17 +10,23 @@
 //! | [`LOCAL`] (-1) | In the draft's [`Spool`], a sparse file in the node's data directory |
 //! | Above `HOLE` | In the cluster: in the tree, or in a *block*, a file beside the tree with 4 MiB of a large file |
 //!
-//! [`Draft::new`] begins with the pieces of the opened version, the *base*. This file has the type and its reads. The
-//! other operations are in these modules:
+//! A small write may leave its piece in the cluster. The spool then has only the written bytes, an *overwrite*, which a
+//! read lays over the piece.
 //!
-//! - [`editing`] applies writes and truncations, with the help of [`copying`] and [`written`].
-//! - [`saving`] keeps the draft on the disk, so that it survives a restart of the daemon.
+//! A draft begins with the pieces of the opened version, its *base*. If another node commits a version meanwhile, the
+//! draft is *merged* into that one. A draft is also kept on the disk, because programs keep their files open while the
+//! daemon restarts. This file has the type and its reads, and these modules have the other operations:
+//!
+//! - [`editing`] applies writes and truncations, with the help of [`spooling`], [`copying`] and [`written`].
+//! - [`saving`] writes the draft to the disk, and [`loading`] reads it after a restart.
 //! - [`rebasing`] starts the next draft after a commit, with the new version as its base.
 
 mod copying;
 mod editing;
+mod loading;
 mod rebasing;
 mod saving;
+mod spooling;
 mod written;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,9 +51,15 @@ pub const LOCAL: PieceId = -1;
 /// Drafts leave this much of the disk to the Raft log and the databases.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
+/// Whether the cluster stores the bytes of this piece, so that it is neither [`LOCAL`] nor a [`HOLE`].
+fn is_in_cluster(id: PieceId) -> bool {
+    id > HOLE
+}
+
 /// Where the drafts of a node are kept.
 pub struct DraftDirectory {
     path: PathBuf,
+    /// One file with a small slot for each unchanged draft, which is cheaper than a spool.
     slots: Slots,
 }
 
@@ -59,31 +71,37 @@ pub struct SplitAppend {
     pub at: Instant,
 }
 
-/// Caches the lookup of the file locks that a writing thread holds. While the thread and the generation stay the same,
-/// `state.edits.lock_owners` has those locks already.
+/// Says for which writer a draft has last noted its file locks.
+///
+/// A draft must not be published if a lock under which it was written is lost, so it lists those locks. Finding them is
+/// skipped while the same thread writes, and the node has neither taken nor lost a lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct NotedLocks {
     pub thread: u32,
-    /// The generation of the node's list of locks at that time.
+    /// A counter that rises with each lock that the node takes or loses.
     pub generation: u64,
 }
 
 /// One open version of a file, with the writes that programs on this node have made to it.
 pub struct Draft {
+    // The content.
     /// The metadata, which is saved for the next daemon. `state.entry` has the present size, and the base's version.
     pub(crate) state: DraftState,
     /// The present content, with one id for each piece.
     pub(crate) pieces: Vec<PieceId>,
-    /// The pieces of the version that the draft began with, its *base*. `None` means that only the previous daemon knew
-    /// them.
+    /// The writes into pieces that have stayed in the cluster.
+    pub(crate) overwrites: Overwrites,
+
+    // What a merge needs.
+    /// The pieces of the base. They are `None` if a restart of the daemon has lost them.
     pub(crate) base: Option<Vec<PieceId>>,
     /// Copies of the base's pieces that the cluster is about to delete, by their index. A merge needs them to tell what
     /// another node has changed.
     pub(crate) base_copies: BTreeMap<usize, Arc<[u8]>>,
-    /// Small writes into a large file, which are laid over the cluster's pieces instead of copying those.
-    pub(crate) overwrites: Overwrites,
     /// The bytes of other nodes that merges have put into the content, and that no program has read since.
     pub(crate) unread_changes: UnreadChanges,
+
+    // What publishing needs.
     /// What was uploaded ahead of the commit, and how much is left. Each change has to update this.
     pub(crate) sent: SentParts,
     /// When it was first changed. It is `None` if it is unchanged, or was changed under the previous daemon.
@@ -93,13 +111,15 @@ pub struct Draft {
     pub(crate) noted_locks: Option<NotedLocks>,
     /// The threads that have changed it. 0 stands for unknown ones, such as those under the previous daemon.
     pub(crate) writers: BTreeSet<u32>,
+
+    // Where the draft is saved.
     directory: Arc<DraftDirectory>,
     /// Identifies this draft among the versions of the file that are open on this node.
     instance: FileInstance,
-    /// It rises with each rebase, so that the next daemon can tell the newest spool or slot of the instance.
+    /// It rises with each new draft of the instance, so that the next daemon can tell which saved one is the newest.
     serial: u64,
-    /// Where the draft is saved: in a slot of a shared file until it is changed, and in a spool from then on. If the
-    /// disk is full, it may have neither, and can still be read.
+    /// The draft has one of the directory's slots until it is changed, and a spool from then on. If the disk is full, it
+    /// may have neither, and can still be read.
     slot: Option<u64>,
     spool: Option<Spool>,
 }
@@ -151,8 +171,8 @@ impl Draft {
             .chain(self.unread_changes.pieces())
     }
 
-    /// Whether reading these bytes may need a block. A patch, a piece that is stored as its differences from another
-    /// piece, may be based on a block.
+    /// Whether reading these bytes may need a block. That includes a *patch*, a piece that the cluster stores as its
+    /// differences from another piece, which may be in a block.
     pub fn reads_blocks(&self, offset: u64, len: u64) -> bool {
         let mut indices = offset / PIECE_BYTES..offset.saturating_add(len).div_ceil(PIECE_BYTES);
         indices.end = indices.end.min(self.pieces.len() as u64);

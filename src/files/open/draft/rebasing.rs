@@ -1,15 +1,23 @@
-//! Gives an open file a new draft when its version changes.
+//! Moves an open file's draft onto another base.
 //!
-//! A *draft* is a version of a file, its *base*, plus the writes that only this node has. Content is a list of *pieces*
-//! of 64 KiB. After a commit, the same programs go on with a new, unchanged draft of the new version. The old draft is
-//! removed from the disk, where it was saved in a *spool* (a file of its own) or a *slot* (of a shared file).
+//! A *draft* is a committed version of a file, its *base*, plus the writes that only this node has. Content is a list of
+//! the ids of *pieces* of 64 KiB. The base changes in three ways:
+//!
+//! | Method | The new base | The draft |
+//! |---|---|---|
+//! | [`Draft::rebase`] | Is a version with other content, as after a merge | Is replaced by an unchanged one |
+//! | [`Draft::rebase_after_own_commit`] | Is the version that this draft has become | Is replaced by an unchanged one |
+//! | [`Draft::follow_packing`] | Is the same version, with new ids for its pieces | Stays, and takes those ids |
+//!
+//! Each draft is saved on the disk for a restart of the daemon. A changed or large one has a file of its own, a *spool*,
+//! with its metadata (`state`), its ids and its written bytes. Any other has a *slot* in a shared file.
 
 use std::io;
 
-use super::Draft;
+use super::{Draft, is_in_cluster};
 use crate::open::spool::{IDS_PER_PAGE, Spool};
 use crate::open::stored::encode;
-use crate::tables::{Entry, HOLE, PieceId};
+use crate::tables::{Entry, PieceId};
 
 impl Draft {
     /// Starts a new draft from this version, for the same programs. Returns the old draft, which can still be read.
@@ -18,16 +26,17 @@ impl Draft {
         self.replace_with(new)
     }
 
-    /// Like [`Self::rebase`], for a version with exactly the content of this draft. The new draft of a large file
-    /// reuses the spool, which saves writing the ids of all pieces into a new one. A spool that was synced is not
-    /// reused, so that its removal is synced too.
-    pub fn advance(&mut self, entry: Entry, pieces: Vec<PieceId>) {
+    /// Like [`Self::rebase`], for a version with exactly the content of this draft.
+    ///
+    /// The new draft of a large file reuses the spool, which saves writing all its ids again. But reuse syncs nothing,
+    /// so a spool that was synced is removed instead. Otherwise a power loss could bring the committed draft back.
+    pub fn rebase_after_own_commit(&mut self, entry: Entry, pieces: Vec<PieceId>) {
         let mut new = self.successor(entry, pieces);
         if new.pieces.len() > IDS_PER_PAGE
             && new.pieces.len() == self.pieces.len()
-            && let Some(spool) = self.spool.as_mut().filter(|spool| !spool.may_be_on_disk())
+            && let Some(spool) = self.spool.as_mut().filter(|spool| !spool.may_have_been_synced())
         {
-            match new.move_into(spool, &self.pieces) {
+            match new.rewrite_spool(spool, &self.pieces) {
                 Ok(()) => new.spool = self.spool.take(),
                 Err(error) => tracing::debug!(%error, "a draft needs a new spool"),
             }
@@ -37,24 +46,29 @@ impl Draft {
 
     /// Rewrites the previous draft's spool, which has the ids `old_pieces`, for this draft. After each step, the spool
     /// describes the same content as before, so the daemon may be killed in between.
-    fn move_into(&self, spool: &mut Spool, old_pieces: &[PieceId]) -> io::Result<()> {
-        spool.change_pieces(old_pieces, &self.pieces)?;
+    fn rewrite_spool(&self, spool: &mut Spool, old_pieces: &[PieceId]) -> io::Result<()> {
+        spool.change_piece_ids(old_pieces, &self.pieces)?;
         spool.write_state(&encode(&self.state)?)?;
-        spool.truncate(0)?;
+        // The new ids refer to the cluster's copy of the written bytes, so the spool's copy can go.
+        spool.drop_written_bytes()?;
+        // By the version in the name, the next daemon can tell whether the new state has survived a power loss.
         spool.add_version_to_name(self.instance, self.serial, self.state.entry.version)
     }
 
-    /// Returns a new draft of this version, which takes over the handles and all else that outlasts a rebase.
+    /// Returns an unchanged draft of this version. It takes over what describes the programs that have the file open,
+    /// and nothing that describes their writes.
     fn successor(&mut self, entry: Entry, pieces: Vec<PieceId>) -> Self {
         let mut new = Self::new(&self.directory, self.instance, entry, pieces);
+        // The higher serial number tells the next daemon which of the two drafts is the newer one.
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
         new.state.users = std::mem::take(&mut self.state.users);
-        // A handle that was opened with `O_TRUNC` `rewrites` the file: its writes depend on no earlier version. That
-        // ends for a handle that can also read, because it can read the new base.
+        // `rewrites` says that a handle's writes depend on no earlier version, because it was opened with `O_TRUNC`.
+        // That ends for a handle that can also read, because it can read the new base.
         for opener in new.state.users.openers.values_mut() {
             opener.rewrites &= !opener.is_read_write;
         }
+        // Changes of other nodes that the programs have not read must still not be overwritten.
         new.unread_changes = std::mem::take(&mut self.unread_changes);
         new.state.last_append = self.state.last_append;
         new.state.stage = self.state.stage.rebased();
@@ -77,12 +91,14 @@ impl Draft {
             return Ok(());
         }
         // The draft's pieces that are in the cluster are those that it still shares with the base.
-        for (id, packed_id) in self.pieces.iter_mut().zip(&packed).filter(|(id, _)| **id > HOLE) {
-            *id = *packed_id;
+        for (id, packed_id) in self.pieces.iter_mut().zip(&packed) {
+            if is_in_cluster(*id) {
+                *id = *packed_id;
+            }
         }
         self.base = Some(packed);
         if let Some(spool) = &self.spool {
-            return spool.write_pieces(0, &self.pieces);
+            return spool.write_piece_ids(0, &self.pieces);
         }
         if self.slot.is_some() {
             self.save_best_effort();
@@ -97,7 +113,7 @@ mod tests {
     use crate::instance::FileInstance;
     use crate::open::state::Change;
     use crate::state::Start;
-    use crate::tables::PIECE_BYTES;
+    use crate::tables::{HOLE, PIECE_BYTES};
 
     #[test]
     fn a_spool_that_was_passed_on_brings_no_published_draft_back_after_a_power_loss() {
@@ -110,10 +126,10 @@ mod tests {
             draft.state.change = Change::Other;
             draft.save().unwrap();
             let published = encode(&draft.state).unwrap();
-            draft.advance(entry(2), vec![7; 1000]);
+            draft.rebase_after_own_commit(entry(2), vec![7; 1000]);
             let spool = draft.spool.as_ref().unwrap();
-            assert_eq!(spool.version(), Some(2));
-            assert_eq!(spool.pieces(entry(2).size).unwrap(), [7; 1000]);
+            assert_eq!(spool.base_version(), Some(2));
+            assert_eq!(spool.piece_ids(entry(2).size).unwrap(), [7; 1000]);
             spool.write_state(&published).unwrap();
             // A draft that a resumed mount has kept must not be taken for stale later.
             for start in [start, Start::NewMount] {
