@@ -1,4 +1,4 @@
-//! Answers the requests about the content and the size of the files of a database, and of the generated text files.
+//! Answers the requests about the content, size and attributes of a database's files, and of the generated text files.
 //!
 //! [`SharedState::answer`] calls these handlers. They translate each request into a call of the *write path* (crate
 //! `commit`), which stores and replicates the databases, and which decides when a write or a truncation is answered. If
@@ -109,8 +109,8 @@ impl SharedState {
         };
         // The kernel keeps an inode locked until its write is answered, which for a commit can take long. So the WAL has
         // two inode numbers, and while one is marked as being written, a program that looks the WAL up gets the other.
-        let marked_wal = (kind == FileKind::Wal).then(|| database.clone());
-        if let Some(database) = &marked_wal {
+        let database_of_wal = (kind == FileKind::Wal).then(|| database.clone());
+        if let Some(database) = &database_of_wal {
             database.wal_write_begins(inode);
         }
         // A write to the main file is in the kernel's page cache already. If it is refused, those bytes have to be
@@ -119,7 +119,7 @@ impl SharedState {
             (kind == FileKind::Database).then(|| (self.clone(), database.clone()));
         let len = data.len() as u64;
         let on_result = move |result: Result<u32, file_api::Errno>| {
-            if let Some(database) = marked_wal {
+            if let Some(database) = database_of_wal {
                 database.wal_write_ended();
             }
             match result {
@@ -129,7 +129,7 @@ impl SharedState {
                     match cache_to_repair
                         .and_then(|(shared, database)| shared.inodes.cache_of(&database))
                     {
-                        Some(cache) => cache.drop_refused(offset, len, refuse),
+                        Some(cache) => cache.drop_refused_write(offset, len, refuse),
                         None => refuse(),
                     }
                 }
@@ -206,7 +206,7 @@ impl SharedState {
     /// Returns the attributes of an inode, and the time for which the kernel may cache them.
     fn attributes(&self, inode: Option<Inode>) -> Result<(FileAttr, std::time::Duration), Errno> {
         match inode.ok_or(Errno::ESTALE)? {
-            Inode::Directory => Ok((self.ownership.directory(), DIRECTORY_TTL)),
+            Inode::Directory => Ok((self.ownership.directory(self.mounted_at), DIRECTORY_TTL)),
             Inode::Special(which) => self
                 .ownership
                 .special_attributes(which, &self.inodes)
@@ -223,7 +223,7 @@ impl SharedState {
     pub(super) fn database_file(
         &self,
         inode: Option<Inode>,
-    ) -> Option<(Arc<crate::nodes::table::KnownDatabase>, FileKind)> {
+    ) -> Option<(Arc<crate::nodes::database::KnownDatabase>, FileKind)> {
         let Inode::Part { slot, part } = inode? else { return None };
         Some((self.inodes.by_slot(slot)?, part.stored_kind()?))
     }

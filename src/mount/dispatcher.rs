@@ -8,15 +8,13 @@
 //! that wait for a lock could use up all threads, and the unlock that they wait for would never run.
 
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Wake, Waker};
 
-use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use super::directories::{TreeContext, changes_name, is_unsupported_xattr};
-use super::shared::SharedState;
+use super::shared::{SharedState, Target};
+use super::spawn_on_wake::{SpawnOnWake, Task};
 use litefs_py_fuse::{self as fuse, Connection, Errno, INodeNo, Operation, Reply, Request};
 
 /// The number of threads on which tasks continue after they have waited.
@@ -53,7 +51,8 @@ impl Dispatcher {
             .enable_time()
             .build()?;
         let context = TreeContext::new(Arc::clone(&shared), connection)?;
-        runtime.spawn(Arc::clone(&context.directory_locks).watch());
+        // The kernel does not report the end of a `flock` on a directory, so a task has to poll for it.
+        runtime.spawn(Arc::clone(&context.directory_locks).keep_releasing_ended_locks());
         let tasks =
             TaskRuntime { context, handle: runtime.handle().clone(), runtime: Some(runtime) };
         Ok(Self { shared, tasks: Arc::new(tasks) })
@@ -68,17 +67,19 @@ impl Dispatcher {
                 owner.context.route_and_reply(&request, reply).await;
             }
         });
-        let wrap_if_pending = |task: Task| -> Task {
-            // The kernel keeps a directory locked while a name in it is changed. Count such a request for as long as it
-            // waits, so that the daemon sends the kernel no notification that would block on the same lock.
-            let name_change =
-                changes_name(&request.operation).then(|| self.shared.inodes.name_changes.begin());
-            Box::pin(async move {
-                task.await;
-                drop(name_change);
-            })
-        };
-        SpawnOnWake::run(&self.tasks.handle, task, wrap_if_pending);
+        // This polls the task once on this thread. Only a task that then has to wait is passed to the closure.
+        SpawnOnWake::run(&self.tasks.handle, task, |task| self.count_name_change(request, task));
+    }
+
+    /// Counts a waiting request that changes a name, until its task has ended. The kernel keeps the directory locked
+    /// meanwhile, so the daemon must send it no notification that would block on the same lock.
+    fn count_name_change(&self, request: &Request<'_>, task: Task) -> Task {
+        let name_change =
+            changes_name(&request.operation).then(|| self.shared.inodes.name_changes.begin());
+        Box::pin(async move {
+            task.await;
+            drop(name_change);
+        })
     }
 }
 
@@ -91,101 +92,17 @@ impl fuse::Filesystem for Dispatcher {
             reply.none();
         } else if is_unsupported_xattr(&request.operation) {
             reply.error(Errno::EOPNOTSUPP);
-        } else if let Some(node) = context.database_only_inode(request) {
-            // `node` is the inode of the database's file, which may differ from the one in the request.
-            let path = None;
-            self.shared.answer(node, path, request, reply);
+        } else if let Some(inode) = context.inode_for_fast_path(request) {
+            self.shared.answer(Target::Inode(inode), request, reply);
         } else {
             self.start_task(request, reply);
         }
     }
 
     fn forget(&self, inode: INodeNo, count: u64) {
-        // The inode of a file that has become a database counts as that database's.
-        let database_inode = self.tasks.context.forget(inode);
+        // An ordinary file can become a database while the kernel keeps its inode. The references to that inode are then
+        // counted for the database.
+        let database_inode = self.tasks.context.forget_and_resolve(inode);
         self.shared.forget(database_inode, count);
-    }
-}
-
-/// The handling of one request.
-pub(super) type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
-
-/// How far a [`SpawnOnWake`] has come.
-enum State {
-    /// The calling thread is polling the task for the first time.
-    Running,
-    /// The task is waiting for its first wake-up.
-    Waiting(Task),
-    /// The waker has been called.
-    Woken,
-}
-
-/// The waker of a task that starts on the calling thread. It holds the task while that waits, and hands it to the
-/// runtime at the first wake-up. If the task were spawned at once, one of the runtime's threads would wake up for each
-/// waiting request, only to find that it still has to wait.
-pub(super) struct SpawnOnWake {
-    state: Mutex<State>,
-    runtime: Handle,
-}
-
-impl SpawnOnWake {
-    /// Polls `task` once. If it has to wait, `wrap_if_pending` wraps it, and it continues on `runtime` when it is woken.
-    pub(super) fn run(
-        runtime: &Handle,
-        mut task: Task,
-        wrap_if_pending: impl FnOnce(Task) -> Task,
-    ) {
-        let parked = Arc::new(Self { state: Mutex::new(State::Running), runtime: runtime.clone() });
-        let _for_timers = runtime.enter();
-        let waker = Waker::from(Arc::clone(&parked));
-        if task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
-            return;
-        }
-        let waiting = State::Waiting(wrap_if_pending(task));
-        let previous = std::mem::replace(&mut *parked.state.lock(), waiting);
-        // A wake-up during the first poll found no task to spawn, so repeat it now that the task is stored.
-        if matches!(previous, State::Woken) {
-            waker.wake();
-        }
-    }
-}
-
-impl Wake for SpawnOnWake {
-    fn wake(self: Arc<Self>) {
-        let previous = std::mem::replace(&mut *self.state.lock(), State::Woken);
-        if let State::Waiting(task) = previous {
-            self.runtime.spawn(task);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::sync::oneshot;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn a_task_reaches_the_runtime_only_when_it_is_woken() {
-        let runtime = Handle::current();
-        let (wake, woken) = oneshot::channel();
-        let (end, ended) = oneshot::channel();
-        let task = async { end.send(woken.await).unwrap() };
-        SpawnOnWake::run(&runtime, Box::pin(task), |task| task);
-        assert_eq!(runtime.metrics().num_alive_tasks(), 0);
-        wake.send(7).unwrap();
-        assert_eq!(ended.await, Ok(Ok(7)));
-    }
-
-    #[tokio::test]
-    async fn a_task_that_is_woken_during_its_first_poll_goes_on() {
-        let (wake, woken) = oneshot::channel();
-        let (end, ended) = oneshot::channel();
-        let task = async {
-            let (received, _) = futures::join!(woken, async { wake.send(7) });
-            end.send(received).unwrap();
-        };
-        SpawnOnWake::run(&Handle::current(), Box::pin(task), |task| task);
-        assert_eq!(ended.await, Ok(Ok(7)));
     }
 }

@@ -11,8 +11,8 @@
 //! ```text
 //! kernel -> fuse -> dispatcher -> directories   an async task for each request that involves the tree
 //!                              -> shared        one match over the requests about the files of a database
-//!                                 -> lookup     lookup, stat, unlink
-//!                                 -> open       open, create, flush, release
+//!                                 -> lookup     lookup, unlink (and stat in bind_mounts)
+//!                                 -> open       open, create, flush, release (with open_shm)
 //!                                 -> content    read, write, sync, truncate
 //!                                 -> locks      F_GETLK, F_SETLK, F_SETLKW
 //! ```
@@ -52,6 +52,7 @@
 #![forbid(unsafe_code)]
 
 mod bare;
+mod bind_mounts;
 mod content;
 mod directories;
 mod dispatcher;
@@ -62,11 +63,13 @@ mod lookup;
 mod mountpoint;
 mod nodes;
 mod open;
+mod open_shm;
 mod process;
 mod refusals;
 mod restart;
 mod session;
 mod shared;
+mod spawn_on_wake;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod watch;

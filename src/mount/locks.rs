@@ -9,9 +9,9 @@
 
 use super::lock_caches::LOCK_CACHE_REQUEST_BYTE;
 use super::shared::SharedState;
+use crate::nodes::database::KnownDatabase;
 use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
-use crate::nodes::table::KnownDatabase;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_commit::file_api::life_cycle::is_sqlite_lock;
 use litefs_py_commit::file_api::{Handle, LockRequest, Owner};
@@ -20,7 +20,7 @@ use litefs_py_fuse::{Errno, Lock, Reply, Request};
 /// Converts the kernel's lock request on this part of a database.
 fn request_for(lock: &Lock, part: Part) -> Result<LockRequest, Errno> {
     let file = match part {
-        Part::Database => LockFile::Database,
+        Part::Main => LockFile::Database,
         Part::Shm => LockFile::Shm,
         // SQLite locks no other file, and no program may believe that it holds such a lock.
         Part::Journal | Part::Wal | Part::Position => return Err(Errno::ENOLCK),
@@ -84,8 +84,9 @@ impl SharedState {
         match self.database_and_request(inode, lock) {
             Ok((database, request)) => {
                 if request.is_to_read() && is_sqlite_lock(request.range) {
-                    // A process that opens the file for reading is recorded as one that may be copying it, so that a
-                    // `mv` cannot lose a commit. This lock shows that the process is SQLite, so that record is dropped.
+                    // `mv` to another file system copies a database and then deletes it, which is refused if the copy lacks a
+                    // commit. So each reader is listed as a possible copier. This lock shows that it is SQLite, and takes it
+                    // off the list.
                     database.copies.take(request.pid);
                 }
                 database.storage.set_lock(request, Box::new(|result| reply_with(result, reply)));

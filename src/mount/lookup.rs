@@ -1,35 +1,20 @@
-//! Answers lookups, `stat` and unlinking for the files of a database, and refuses connections that would bypass the mount.
+//! Answers lookups and unlinks for the files of a database.
 //!
 //! [`SharedState::answer`] calls these handlers. Each `name` is a path from the root of the mount. A [`Part`] is one of
 //! a database's files: the main file, `-journal`, `-wal`, `-shm`, or the generated `-pos`. The *write path* (crate
-//! `commit`) stores and replicates the databases.
-//!
-//! # A database file that is bind-mounted into a container without its directory
-//!
-//! SQLite in such a container would create its WAL inside the container, and its commits would reach no node. The mount
-//! recognises that by the order of SQLite's calls:
-//!
-//! 1. SQLite locks the main file. If the database is in WAL mode, the write path now counts the process as *unproven*:
-//!    it has yet to show that it sees the database's directory.
-//! 2. SQLite looks for a journal and a WAL. If those lookups reach the mount, the process evidently sees the directory,
-//!    and is proven ([`note_lookup`]).
-//! 3. SQLite asks for the file's size. A process that is still unproven gets EIO ([`SharedState::get_attributes`]).
-//!
-//! Refusing its reads would not be enough: the kernel may answer those from the page cache, whereas it never caches the
-//! attributes of a database.
+//! `commit`) stores and replicates the databases, and `database.storage` is its interface to one of them.
 
 use std::ffi::OsStr;
 use std::sync::Arc;
-use std::time::Duration;
 
+use super::bind_mounts::note_lookup;
 use super::locks::reply_with;
 use super::process;
 use super::shared::SharedState;
 use crate::nodes::caching::ZERO_TTL;
-use crate::nodes::inodes::{GENERATION, Inode};
+use crate::nodes::database::KnownDatabase;
+use crate::nodes::inodes::GENERATION;
 use crate::nodes::names::{self, BadName, Name, Part};
-use crate::nodes::table::KnownDatabase;
-use litefs_py_base::procfs::{Stat, process_and_parent};
 use litefs_py_base::{DatabaseName, NameError};
 use litefs_py_fuse::{Errno, FileAttr, Reply, Request};
 
@@ -79,20 +64,22 @@ impl SharedState {
         part: Part,
     ) -> Result<(FileAttr, Arc<KnownDatabase>), Errno> {
         let database = self.inodes.find(database_name);
-        if part != Part::Database
+        if part != Part::Main
             && let Some(database) = &database
         {
+            // This proves that the caller sees the database's directory, and not only a bind mount of its main file.
             note_lookup(database, thread);
         }
         let Some(database) = database.filter(|database| self.is_visible(database, part)) else {
             // The main file is looked up here only after `routing` has found the database, so it must have gone since,
             // perhaps by becoming an ordinary file. After ESTALE the kernel looks the name up again.
-            return Err(if part == Part::Database { Errno::ESTALE } else { Errno::ENOENT });
+            return Err(if part == Part::Main { Errno::ESTALE } else { Errno::ENOENT });
         };
         let mut attributes = self.ownership.part_attributes(&database, part, &self.inodes)?;
         if part == Part::Wal {
             // The kernel locks an inode until its write is answered, which for a commit can take long. So the WAL has two
-            // inode numbers, and the caller gets the one that is not being written.
+            // inode numbers, and the caller gets the one that is not being written. It serves both the kernel (`node`)
+            // and `st_ino` (`ino`). There is none only if computing it overflows.
             attributes.node = database.idle_wal_inode().ok_or(Errno::EOVERFLOW)?;
             attributes.ino = attributes.node;
         }
@@ -107,7 +94,7 @@ impl SharedState {
     fn is_visible(&self, database: &KnownDatabase, part: Part) -> bool {
         match part.stored_kind() {
             Some(kind) => {
-                part == Part::Database
+                part == Part::Main
                     || (part == Part::Shm && !self.passthrough())
                     || database.storage.exists(kind)
             }
@@ -138,67 +125,13 @@ impl SharedState {
             // (`unixDelete` in os_unix.c).
             return if request.is_resent() { reply.ok() } else { reply.error(Errno::ENOENT) };
         };
-        // The kernel keeps the directory locked until the answer. While this guard exists, the daemon sends the kernel
-        // no notification that would block on that lock.
+        // The kernel keeps the directory locked until the answer. So the request is counted until then, and the daemon
+        // meanwhile sends the kernel no notification that would block on that lock.
         let name_change = self.inodes.name_changes.begin();
         let answer = |result| {
             reply_with(result, reply);
             drop(name_change);
         };
         database.storage.unlink_file(kind, process::of_thread(thread), Box::new(answer));
-    }
-}
-
-/// How long a thread waits for the lookup that another thread of its process is about to make.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Returns the process of this thread if it is unproven for this database. All processes that `/proc` does not show
-/// count as one.
-fn unproven_process(database: &KnownDatabase, thread: u32) -> Option<u32> {
-    let process_of = |thread| process_and_parent(thread).map(|(process, _)| process);
-    let mut unproven = database.storage.unproven_processes().into_iter();
-    unproven.find(|process| *process == thread || process_of(*process) == process_of(thread))
-}
-
-/// Records that a thread has looked up a file beside the database, which proves that its process sees the directory.
-/// The file need not exist.
-pub(super) fn note_lookup(database: &KnownDatabase, thread: u32) {
-    if let Some(process) = unproven_process(database, thread) {
-        database.storage.note_directory_lookup(process);
-    }
-}
-
-impl SharedState {
-    /// Answers `stat` and `fstat`. An unproven process gets EIO for the main file: at once if it has one thread, and
-    /// otherwise if no other thread makes the lookup within [`LOOKUP_TIMEOUT`].
-    ///
-    /// All requests from outside the daemon's PID namespace have the thread id 0, and cannot be told apart. They are not
-    /// checked here, and the write path refuses such a connection when it reads.
-    pub(super) fn get_attributes(
-        self: &Arc<Self>,
-        thread: u32,
-        inode: Option<Inode>,
-        reply: Reply,
-    ) {
-        let database = match inode {
-            Some(Inode::Part { slot, part: Part::Database }) if thread != 0 => {
-                self.inodes.by_slot(slot)
-            }
-            _ => None,
-        };
-        let Some(database) = database else { return self.answer_attributes(inode, reply) };
-        let Some(process) = unproven_process(&database, thread) else {
-            return self.answer_attributes(inode, reply);
-        };
-        let is_single_threaded = Stat::read(process).is_some_and(|stat| stat.num_threads == 1);
-        let shared = Arc::clone(self);
-        database.storage.await_directory_lookup(
-            process,
-            if is_single_threaded { Duration::ZERO } else { LOOKUP_TIMEOUT },
-            Box::new(move |proven| match proven {
-                Ok(()) => shared.answer_attributes(inode, reply),
-                Err(error) => reply.error(Errno::from_i32(error.0)),
-            }),
-        );
     }
 }

@@ -6,27 +6,21 @@
 //! is the number of a database, and a later database of the same name gets another one. An [`Inode::Special`] is one of
 //! the generated files `.primary` and `.lag`.
 //!
-//! The `-shm` file needs special care, because the daemon and the applications have to map the same memory. With FUSE
-//! passthrough, the kernel is given a backing file. Without it, the daemon opens the file on its own mount before it
-//! answers the first application ([`crate::nodes::shm`]).
+//! CREATE gets here only for the files beside a database. A main file begins as an ordinary file, which the module
+//! `directories` creates. The `-shm` file needs special care, and is opened in [`super::open_shm`].
 
 use std::ffi::OsStr;
-use std::fs::File;
-use std::io;
 use std::sync::Arc;
 
 use super::nodes::special;
 use super::shared::SharedState;
 use super::{lookup, process};
-use crate::nodes::caching::{OWN_SHM, UNCACHED_NO_FLUSH, ZERO_TTL, open_flags};
+use crate::nodes::caching::{UNCACHED_NO_FLUSH, ZERO_TTL, open_flags};
+use crate::nodes::database::KnownDatabase;
 use crate::nodes::inodes::{GENERATION, Inode};
 use crate::nodes::names::{self, Name, Part};
-use crate::nodes::shm;
-use crate::nodes::table::KnownDatabase;
 use litefs_py_commit::file_api::{Access, FileKind, Handle, Owner};
-use litefs_py_fuse::{
-    BackingId, Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request,
-};
+use litefs_py_fuse::{Errno, FileHandle, FopenFlags, LockOwner, OpenFlags, Opened, Reply, Request};
 
 /// Whether these flags may come from SQLite, which opens all files with `O_NOFOLLOW` and without `O_NONBLOCK`
 /// (`unixOpen`, `os_unix.c`). It is only a hint, because rsync and other programs that copy files do the same.
@@ -114,13 +108,13 @@ impl SharedState {
 
     /// Returns the database in this slot, or ESTALE if it was deleted or replaced. After ESTALE the kernel resolves the
     /// path again, and so finds whatever has the name now.
-    fn current_database(&self, slot: u64) -> Result<Arc<KnownDatabase>, Errno> {
+    pub(super) fn current_database(&self, slot: u64) -> Result<Arc<KnownDatabase>, Errno> {
         let database = self.inodes.by_slot(slot).ok_or(Errno::ESTALE)?;
         if self.inodes.is_current(&database) { Ok(database) } else { Err(Errno::ESTALE) }
     }
 
     /// Assigns a handle, and registers it with the write path.
-    fn open_file(
+    pub(super) fn open_file(
         &self,
         database: &KnownDatabase,
         kind: FileKind,
@@ -132,71 +126,6 @@ impl SharedState {
             .open(kind, Handle(handle.0), Access::writing_if(write))
             .map_err(|e| Errno::from_i32(e.0))?;
         Ok(handle)
-    }
-
-    /// Answers the OPEN of a `-shm` file, by an application or by the daemon itself.
-    fn open_shm(self: &Arc<Self>, thread: u32, slot: u64, write: bool, reply: Reply) {
-        let database = match self.current_database(slot) {
-            Ok(database) => database,
-            Err(error) => return reply.error(error),
-        };
-        if self.passthrough() {
-            return self.pass_shm_through(&database, write, reply);
-        }
-        // Without passthrough, the daemon's own open is answered at once. An application's open waits until the daemon
-        // has the file open.
-        if database.shm.is_opener(thread) {
-            let handle = self.next_handle();
-            database.shm.set_daemon_handle(handle);
-            return reply.opened(&Opened::new(handle, OWN_SHM));
-        }
-        if !database.storage.exists(FileKind::Shm)
-            && let Err(error) =
-                database.storage.create_file(FileKind::Shm, process::of_thread(thread))
-        {
-            return reply.error(Errno::from_i32(error.0));
-        }
-        let shared = self.clone();
-        let database_for_answer = database.clone();
-        let answer = move |daemon_open: Result<(), Errno>| {
-            if let Err(error) = daemon_open {
-                return reply.error(error);
-            }
-            match shared.open_file(&database_for_answer, FileKind::Shm, write) {
-                Ok(handle) => reply.opened(&Opened::new(handle, open_flags(Part::Shm))),
-                Err(error) => reply.error(error),
-            }
-        };
-        shm::when_opened(self, &database, Box::new(answer));
-    }
-
-    /// Answers the OPEN of a `-shm` file with a backing file for passthrough.
-    fn pass_shm_through(&self, database: &KnownDatabase, write: bool, reply: Reply) {
-        if !database.storage.exists(FileKind::Shm) {
-            return reply.error(Errno::ESTALE);
-        }
-        match self.open_backed_shm(database, write, |file| reply.open_backing(file)) {
-            Ok((handle, backing)) => {
-                let flags = FopenFlags::empty();
-                reply.opened(&Opened { handle, flags, backing: Some(&backing) });
-            }
-            Err(error) => reply.error(error),
-        }
-    }
-
-    /// Opens a `-shm` file for passthrough. `register` makes the backing file known to the kernel if that is needed.
-    fn open_backed_shm(
-        &self,
-        database: &KnownDatabase,
-        write: bool,
-        register: impl FnOnce(&File) -> io::Result<BackingId>,
-    ) -> Result<(FileHandle, Arc<BackingId>), Errno> {
-        let backing = database.shm.acquire_backing(database.storage.as_ref(), register)?;
-        let opened = self.open_file(database, FileKind::Shm, write);
-        if opened.is_err() {
-            database.shm.release_backing(database.storage.as_ref());
-        }
-        Ok((opened?, backing))
     }
 
     /// Handles `open(O_CREAT)` of a file beside a database, which the kernel's lookup did not find.
@@ -217,8 +146,8 @@ impl SharedState {
             Err(error) => return reply.error(error),
         };
         let ttl = ZERO_TTL;
-        // A `-shm` gets this far only with passthrough. Like a lookup, a successful answer gives the kernel a reference
-        // to the inode, which has to be counted.
+        // A `-shm` gets this far only with FUSE passthrough, for which the kernel is given a backing file. Like a lookup,
+        // a successful answer gives the kernel a reference to the inode, which has to be counted.
         if part == Part::Shm {
             match self.open_backed_shm(&database, write, |file| reply.open_backing(file)) {
                 Ok((handle, backing)) => {
@@ -270,8 +199,9 @@ impl SharedState {
             return Err(Errno::EPERM);
         }
         if part == Part::Shm && !self.passthrough() {
-            // The daemon has to open the file through its own mount first, which needs the directory's lock, and the
-            // kernel holds that during a CREATE. After ESTALE the kernel retries, finds the name, and sends OPEN.
+            // Without passthrough, the daemon shares the file's pages by opening it through its own mount first. That
+            // needs the directory's lock, which the kernel holds during a CREATE. After ESTALE the kernel retries, finds
+            // the name, and sends OPEN.
             return Err(Errno::ESTALE);
         }
         // `O_EXCL` is ignored for a request that the kernel resends after a restart, because the previous daemon may

@@ -143,7 +143,7 @@ impl Mount {
 
     /// Stops serving without unmounting, so that the next daemon can resume the mount. It blocks.
     pub fn stop_serving(mut self) {
-        let Some(session) = self.session.take() else { return };
+        let Some(session) = self.joining_thread.take() else { return };
         self.connection.leave();
         // The generated file `.lag` always exists, and its attributes are never cached, so each `stat` causes a request.
         let path = self.path.join(Special::Lag.name());

@@ -101,7 +101,7 @@ pub struct Mount {
     /// Gets a message at the same moment, for the blocking wait in [`Self::stop`].
     finished: mpsc::Receiver<()>,
     /// The thread that joins the workers. It is `None` once the mount was stopped or left to the next daemon.
-    pub(super) session: Option<JoinHandle<()>>,
+    pub(super) joining_thread: Option<JoinHandle<()>>,
 }
 
 impl Mount {
@@ -112,8 +112,9 @@ impl Mount {
     /// The mount point is not an empty directory or has an active mount, `/dev/fuse` is missing, or the kernel refuses.
     pub fn start(config: MountConfig, databases: Arc<dyn Databases>) -> Result<Self, MountError> {
         mountpoint::prepare(&config.path)?;
-        // This empties the directory beneath the mount, and keeps programs from writing there while nothing is mounted.
-        // The value has to live until the mount exists.
+        // This keeps programs from writing into the directory while nothing is mounted. If the node has found it empty
+        // before, stray files are moved away. Any other directory with files is *foreign*, and is refused. The value has
+        // to live until the mount exists.
         let bare = BareDirectory::prepare(
             &config.path,
             &config.data,
@@ -171,7 +172,7 @@ impl Mount {
             ended_sender.send_replace(true);
             let _ = finished_sender.send(());
         };
-        let session = std::thread::Builder::new()
+        let joining_thread = std::thread::Builder::new()
             .name("fuse".into())
             .spawn(await_workers)
             .map_err(|source| MountError::Mount { path: path.clone(), source })?;
@@ -184,7 +185,7 @@ impl Mount {
             connection,
             ended,
             finished,
-            session: Some(session),
+            joining_thread: Some(joining_thread),
         })
     }
 
@@ -209,14 +210,14 @@ impl Mount {
 
     /// Does the work of [`Self::stop`] and of the drop. A second call does nothing.
     fn end(&mut self) -> Result<(), MountError> {
-        let Some(session) = self.session.take() else { return Ok(()) };
-        if !session.is_finished() {
+        let Some(joining_thread) = self.joining_thread.take() else { return Ok(()) };
+        if !joining_thread.is_finished() {
             self.unmount()?;
             if self.finished.recv_timeout(EXIT_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout) {
                 return Err(MountError::Held { path: self.path.clone() });
             }
         }
-        if session.join().is_err() {
+        if joining_thread.join().is_err() {
             tracing::error!(path = ?self.path, "the mount's thread panicked");
         }
         restart::remove_record(&self.data);
@@ -282,7 +283,8 @@ fn mount(
 ) -> Result<Arc<Connection>, MountError> {
     let failed = |source| MountError::Mount { path: config.path.clone(), source };
     let passthrough = if config.passthrough { Features::PASSTHROUGH } else { Features(0) };
-    // An earlier mount has stored these for a daemon that would resume it. They mean nothing on a new mount.
+    // An earlier mount has stored the inodes of its databases and its open listings, for a daemon that would resume it.
+    // They mean nothing on a new mount.
     shared.inodes.bindings.clear().map_err(failed)?;
     shared.listings.clear().map_err(failed)?;
     // Ordinary files need these features. Without the first two, `> file` would empty the file on all nodes before the

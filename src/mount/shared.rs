@@ -19,7 +19,7 @@ use super::listings::Listings;
 use super::lock_caches::{LockCacheOffers, lock_cache_key};
 use super::refusals::RefusalLog;
 use super::session::MountConfig;
-use crate::nodes::attributes::DefaultAttributes;
+use crate::nodes::attributes::Ownership;
 use crate::nodes::inodes::Inode;
 use crate::nodes::special::GeneratedTexts;
 use crate::nodes::table::InodeTable;
@@ -38,12 +38,25 @@ pub(super) enum ShmSharing {
     Mount,
 }
 
+/// The file that a request is about, as its router has found it.
+#[derive(Clone, Copy)]
+pub(super) enum Target<'a> {
+    /// The file has this inode. That can differ from the one in the request, because an ordinary file becomes a database
+    /// when SQLite locks it, while the kernel keeps using the file's inode.
+    Inode(INodeNo),
+    /// The file has this path from the root of the mount. It replaces the name in the request, because databases are
+    /// named by their whole paths.
+    Path(&'a OsStr),
+}
+
 /// The state of one mount that all request handlers share. Its methods are the handlers for the files of databases.
 pub(super) struct SharedState {
     /// The databases whose inodes the kernel may hold.
     pub(super) inodes: InodeTable,
     /// The owner and the mode from the settings.
-    pub(super) ownership: DefaultAttributes,
+    pub(super) ownership: Ownership,
+    /// The time that the root directory shows by default.
+    pub(super) mounted_at: SystemTime,
     /// The attributes of the root directory as they were last read.
     pub(super) root_attributes: Mutex<FileAttr>,
     /// The text that each open handle of a generated file is reading.
@@ -56,9 +69,9 @@ pub(super) struct SharedState {
     /// Logs why requests were refused, with a rate limit.
     pub(super) refusals: RefusalLog,
     /// The mount point, through which the daemon opens shm files.
-    pub(super) path: PathBuf,
-    /// The data directory. statfs(2) reports the space of its file system.
-    pub(super) data: PathBuf,
+    pub(super) mount_point: PathBuf,
+    /// statfs(2) reports the space of the file system that has this directory.
+    data_directory: PathBuf,
     next_handle: AtomicU64,
     /// Whether FUSE passthrough is used. It starts as the setting, and is turned off if the kernel lacks passthrough or
     /// refuses a test file.
@@ -67,12 +80,9 @@ pub(super) struct SharedState {
 
 impl SharedState {
     pub(super) fn new(config: &MountConfig, databases: Arc<dyn Databases>) -> Arc<Self> {
-        let ownership = DefaultAttributes {
-            owner: config.owner,
-            group: config.group,
-            mode: config.mode & 0o666,
-            since: SystemTime::now(),
-        };
+        let ownership =
+            Ownership { owner: config.owner, group: config.group, mode: config.mode & 0o666 };
+        let mounted_at = SystemTime::now();
         Arc::new(Self {
             inodes: InodeTable::new(
                 databases,
@@ -80,13 +90,14 @@ impl SharedState {
                 config.data.join("files/inodes"),
             ),
             ownership,
-            root_attributes: Mutex::new(ownership.directory()),
+            mounted_at,
+            root_attributes: Mutex::new(ownership.directory(mounted_at)),
             texts: GeneratedTexts::default(),
             listings: Listings::new(config.data.join("files/listings")),
             lock_caches: LockCacheOffers::default(),
             refusals: RefusalLog::default(),
-            path: config.path.clone(),
-            data: config.data.clone(),
+            mount_point: config.path.clone(),
+            data_directory: config.data.clone(),
             next_handle: AtomicU64::new(config.first_handle),
             passthrough: AtomicBool::new(config.passthrough),
         })
@@ -107,7 +118,7 @@ impl SharedState {
     }
 
     pub(super) fn statfs(&self, reply: Reply) {
-        match rustix::fs::statvfs(&self.data) {
+        match rustix::fs::statvfs(&self.data_directory) {
             Ok(disk) => reply.file_system(&disk, NAME_MAX),
             Err(error) => reply.error(Errno::from_i32(error.raw_os_error())),
         }
@@ -116,14 +127,9 @@ impl SharedState {
 
 impl SharedState {
     /// Passes a request about a file of a database, or about a generated file, to its handler.
-    ///
-    /// The caller passes the inode as `node`, which differs from the one in the request if a database uses the inode of
-    /// the ordinary file that it began as. `path`, if given, replaces the name in the request with the file's path from
-    /// the root of the mount, because databases are named by their whole paths. `node` is then the root directory.
     pub(super) fn answer(
         self: &Arc<Self>,
-        node: INodeNo,
-        path: Option<&OsStr>,
+        target: Target<'_>,
         request: &Request<'_>,
         reply: Reply,
     ) {
@@ -131,10 +137,14 @@ impl SharedState {
             return self.lock_caches.answer(lock_cache_key, request, reply);
         }
         let thread = request.thread;
-        let inode = Inode::from_number(node);
+        let (number, path) = match target {
+            Target::Inode(number) => (number, None),
+            Target::Path(path) => (INodeNo::ROOT, Some(path)),
+        };
+        let inode = Inode::from_number(number);
         match &request.operation {
             // The root is the only directory that gets here, so any other inode is a file.
-            Operation::Lookup { .. } if node != INodeNo::ROOT => {
+            Operation::Lookup { .. } if number != INodeNo::ROOT => {
                 reply.error(Errno::ENOTDIR);
             }
             Operation::Lookup { name } => self.lookup(thread, path.unwrap_or(name), reply),
@@ -151,7 +161,8 @@ impl SharedState {
             }
             Operation::Write { handle, offset, owner, data, .. } => {
                 let origin = WriteOrigin { owner: *owner, thread };
-                self.write(node, *handle, *offset, data, origin, reply);
+                // The WAL has two numbers that decode to the same `inode`, and a write has to know which one it uses.
+                self.write(number, *handle, *offset, data, origin, reply);
             }
             Operation::Seek { offset, wants_hole } => self.seek(inode, *offset, *wants_hole, reply),
             Operation::Flush { handle, owner } => self.flush(inode, *handle, *owner, reply),
@@ -187,9 +198,9 @@ impl SharedState {
     }
 
     /// Handles FORGET, with which the kernel gives back `count` references to an inode.
-    pub(super) fn forget(&self, inode: INodeNo, count: u64) {
-        // Only databases are counted, each under its number (`slot`).
-        if let Some(Inode::Part { slot, .. }) = Inode::from_number(inode) {
+    pub(super) fn forget(&self, number: INodeNo, count: u64) {
+        // Only databases are counted, each under its place in the table (`slot`).
+        if let Some(Inode::Part { slot, .. }) = Inode::from_number(number) {
             self.inodes.forget(slot, count);
         }
     }

@@ -1,38 +1,34 @@
-//! Keeps a file's inode and open handles valid while the file turns into a database, or a database into a file.
+//! Keeps a file's inode and open handles valid when the file turns into a database.
 //!
-//! Ordinary files are *entries* of the *tree*, the replicated store of directories and files. Each open version of a file
-//! (a [`FileInstance`]) has an inode. A database is stored outside the tree, and has an inode number of its own, made
-//! from its *slot* in the table of databases. The entry at its path stays in the tree, hidden *beneath* the database.
+//! Ordinary files are *entries* of the *tree*, the replicated store of directories and files. A program keeps the version
+//! that it has opened when another node replaces the file, so each open version (a [`FileInstance`]) has its own inode. A
+//! database is stored outside the tree, and has an inode number made from its *slot* in the table of databases. The
+//! entry at its path stays in the tree, hidden *beneath* the database.
 //!
-//! The kernel knows nothing of a conversion, and keeps sending the inode that it has. Two tables redirect it:
+//! The kernel knows nothing of a conversion, and keeps sending the inode that it has. For a database, that one is its
+//! `main_inode`. Two tables redirect it: `bindings`, which this file fills, and `aliases` ([`super::to_file`]).
 //!
 //! | What has happened | The kernel sends | [`TreeContext::resolve`] returns |
 //! |---|---|---|
 //! | A file with the inode F exists | F | F |
-//! | It has become the database D | F | D, because F is *bound* to D |
+//! | It has become the database D, whose `main_inode` is F | F | D, because F is *bound* to D |
 //! | That has become the same file again | F | F, because the binding is removed |
 //! | A database that the kernel knows as D has become the file F | D | F, because D is an *alias* of F |
+//!
+//! [`TreeContext`] is the state of the whole mount, and a [`Call`] is one request.
 
 use std::collections::BTreeMap;
-use std::slice::from_ref;
 use std::sync::Arc;
 
 use super::call::{Call, Result, TreeContext, errno};
-use super::companions::NO_COMPANIONS;
+use crate::nodes::database::KnownDatabase;
 use crate::nodes::inodes::{Inode, instance_of, kernel_inode_of};
 use crate::nodes::names::Part;
-use crate::nodes::table::{CachedPages, KnownDatabase};
+use crate::nodes::table::CachedPages;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::IgnoredPrograms;
 use litefs_py_commit::file_api::{Access, FileKind, Handle};
-use litefs_py_files::{Entry, FileError, FileInstance, Opener};
+use litefs_py_files::{Entry, FileError, FileInstance};
 use litefs_py_fuse::INodeNo;
-
-/// The ordinary file that a database has become, opened once for each handle of the database's main file.
-pub struct ReopenedFile {
-    pub instance: FileInstance,
-    pub handles: Vec<Handle>,
-}
 
 impl TreeContext {
     /// Returns the inode that `inode` stands for at the moment: that of an entry of the tree, or of a file of a database.
@@ -43,14 +39,14 @@ impl TreeContext {
         };
         // The file behind an alias may have become a database again.
         match self.shared.inodes.bindings.slot_of(inode) {
-            Some(slot) => Inode::Part { slot, part: Part::Database }.number().unwrap_or(inode),
+            Some(slot) => Inode::Part { slot, part: Part::Main }.number().unwrap_or(inode),
             None => inode,
         }
     }
 
     /// Handles the tree's share of FORGET. Returns the inode that the caller has to pass on to the table of databases,
     /// which counts the kernel's references to each database.
-    pub fn forget(&self, inode: INodeNo) -> INodeNo {
+    pub fn forget_and_resolve(&self, inode: INodeNo) -> INodeNo {
         if let Some(instance) = instance_of(inode) {
             self.tree.open_files.forget(instance);
         }
@@ -61,13 +57,13 @@ impl TreeContext {
 }
 
 impl Call<'_> {
-    /// Chooses the inode of a database's main file, unless that is done already. There must be only one, since each
-    /// inode has its own page cache.
-    ///
-    /// If there is a file beneath the database, the database takes over the inode and the open handles of one of that
-    /// file's instances: `preferred` if possible, or else the newest. Without a file, it gets an inode of its own.
-    pub async fn bind(&self, name: &DatabaseName, preferred: Option<FileInstance>) -> Result<()> {
-        let inodes = &self.shared.inodes;
+    /// Chooses the `main_inode` of a database, unless that is done already. There must be only one, since each inode has
+    /// its own page cache. It is that of the file beneath the database, and without a file the database's own.
+    pub async fn ensure_main_inode(
+        &self,
+        name: &DatabaseName,
+        preferred: Option<FileInstance>,
+    ) -> Result<()> {
         let database = self.find_database(name)?;
         if database.main_inode.get().is_some() {
             return Ok(());
@@ -78,30 +74,7 @@ impl Call<'_> {
         if database.main_inode.get().is_some() {
             return Ok(());
         }
-
-        // Opens the handles of the chosen instance in the database, and routes the instance's inode there.
-        let take_over = |instance, may_write_by_handle: &BTreeMap<u64, bool>| {
-            for (handle, may_write) in may_write_by_handle {
-                database
-                    .storage
-                    .open(FileKind::Database, Handle(*handle), Access::writing_if(*may_write))
-                    .map_err(|error| FileError::Errno(error.0))?;
-            }
-            inodes.bindings.add(kernel_inode_of(instance), database.slot);
-            Ok(())
-        };
-        let file_beneath = self.tree.entry_at(name.as_str().as_bytes())?.filter(Entry::is_file);
-        let inode_of_file = match file_beneath {
-            Some(entry) => {
-                let is_taken = |instance| self.is_database(instance);
-                let instance = self
-                    .tree
-                    .open_files
-                    .pass_to_database(&entry, preferred, is_taken, take_over)?;
-                Some(kernel_inode_of(instance))
-            }
-            None => None,
-        };
+        let inode_of_file = self.take_over_file_beneath(&database, preferred)?;
 
         // Setting the inode drops the kernel's cached pages of it. The kernel may need a FUSE worker for that, so the
         // call runs on another thread.
@@ -111,83 +84,50 @@ impl Call<'_> {
         self.tree.notifier.pool().run(set_inode).await
     }
 
-    /// Binds the database if necessary, and fails with ESTALE if the request came through another inode than the bound
-    /// one. It precedes each open and lock, because until the binding the kernel may have outdated pages of the file.
-    pub async fn bind_and_check_inode(&self, database: &KnownDatabase) -> Result<()> {
+    /// Binds one instance of the file beneath a database to that database, which also gets the instance's open handles.
+    /// The instance is `preferred` if possible, and otherwise the newest. Returns its inode, or `None` without a file.
+    fn take_over_file_beneath(
+        &self,
+        database: &KnownDatabase,
+        preferred: Option<FileInstance>,
+    ) -> Result<Option<INodeNo>> {
+        let path = database.name.as_str().as_bytes();
+        let Some(entry) = self.tree.entry_at(path)?.filter(Entry::is_file) else { return Ok(None) };
+        // The tree chooses an instance that is not bound yet, and calls `bind` with it and its handles.
+        let is_bound = |instance| self.is_bound_to_database(instance);
+        let bind = |instance, handles: &BTreeMap<u64, bool>| self.bind(database, instance, handles);
+        let instance = self.tree.open_files.pass_to_database(&entry, preferred, is_bound, bind)?;
+        Ok(Some(kernel_inode_of(instance)))
+    }
+
+    /// Opens the `handles` of an instance in the database, and routes the instance's inode there. Each handle comes with
+    /// whether it may write.
+    fn bind(
+        &self,
+        database: &KnownDatabase,
+        instance: FileInstance,
+        handles: &BTreeMap<u64, bool>,
+    ) -> Result<()> {
+        for (handle, may_write) in handles {
+            database
+                .storage
+                .open(FileKind::Database, Handle(*handle), Access::writing_if(*may_write))
+                .map_err(|error| FileError::Errno(error.0))?;
+        }
+        self.shared.inodes.bindings.add(kernel_inode_of(instance), database.slot);
+        Ok(())
+    }
+
+    /// Fails with ESTALE unless the request has come through the database's `main_inode`, which is chosen first if
+    /// necessary. This precedes each open and lock, because until then the kernel may have outdated pages of the file.
+    pub async fn require_main_inode(&self, database: &KnownDatabase) -> Result<()> {
         if database.main_inode.get().is_none() {
-            self.bind(&database.name, None).await?;
+            self.ensure_main_inode(&database.name, None).await?;
         }
         if database.main_inode.get() == Some(&self.request.node) {
             Ok(())
         } else {
             errno(libc::ESTALE)
         }
-    }
-
-    /// Turns a database that has commits into an ordinary file, which takes over its inode and its handles. Fails with
-    /// EBUSY if SQLite has the database open on any node.
-    pub async fn convert_keeping_handles(&self, database: &KnownDatabase) -> Result<()> {
-        // Handles that SQLite does not use, such as the caller's, do not prevent the conversion.
-        self.tree
-            .to_file
-            .turn_into_files(from_ref(&database.name), IgnoredPrograms::PlainHandles, NO_COMPANIONS)
-            .await?;
-        let _binding_guard = self.context.binding_lock.lock().await;
-        let Some(entry) = self.tree.entry_at(database.name.as_str().as_bytes())? else {
-            return errno(libc::ESTALE);
-        };
-        let file = self.reopen_as_file(database, &entry)?;
-        self.redirect_to_file(database, file).await
-    }
-
-    /// Opens `entry`, the file that a database has become, once for each handle of the database's main file.
-    pub fn reopen_as_file(&self, database: &KnownDatabase, entry: &Entry) -> Result<ReopenedFile> {
-        let instance = match instance_of(self.request.node) {
-            // The database began as this file, and has used this instance's inode since.
-            Some(instance) if instance.file == entry.id => instance,
-            _ => self.tree.open_files.instance_of(entry, |other| self.is_database(other))?,
-        };
-        let opener = Opener {
-            pid: crate::process::of_thread(self.request.thread),
-            is_read_write: true,
-            rewrites: false,
-        };
-        let handles = database.storage.handles_of(FileKind::Database);
-        // The kernel still refuses writes through a handle that was opened for reading.
-        for handle in &handles {
-            self.tree.content.open(instance, handle.0, Access::Write, opener)?;
-        }
-        // When a supervised application starts on any node, the handles that are open in its directory are *fenced*:
-        // they may never write again, so that a leftover process cannot damage the data. That has to hold for the file
-        // too. All handles of an instance share one buffer of writes, so they can only be fenced together.
-        if database.storage.has_fenced_handle() {
-            self.tree.epochs.fence(instance)?;
-        }
-        Ok(ReopenedFile { instance, handles })
-    }
-
-    /// Sends all further requests for the database's inode to this file, and closes the handles in the database.
-    pub async fn redirect_to_file(
-        &self,
-        database: &KnownDatabase,
-        file: ReopenedFile,
-    ) -> Result<()> {
-        let ReopenedFile { instance, handles } = file;
-        // An inode that was the file's from the start only loses its binding. Any other becomes an alias of the file.
-        let inode = self.request.node;
-        if inode != kernel_inode_of(instance) {
-            self.context.aliases.write().insert(inode, instance);
-        }
-        self.shared.inodes.bindings.remove(inode, database.slot);
-        let lock_owner = None;
-        for handle in handles {
-            let was_open = database.storage.release(FileKind::Database, handle, lock_owner);
-            // If the program has closed the handle meanwhile, its RELEASE went to the database, and none will come for
-            // the file.
-            if !was_open {
-                self.tree.content.release(instance, handle.0).await?;
-            }
-        }
-        Ok(())
     }
 }

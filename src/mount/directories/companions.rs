@@ -4,22 +4,27 @@
 //! handlers for databases ([`Answer::PassToDatabase`]). A closed database acts as one complete file. If a program such as
 //! `cp` then creates or overwrites a companion, the database first turns into an ordinary file. No handle of it is open on
 //! this node then, so none has to be moved to the file.
+//!
+//! After such a conversion, the request has to run again on the file. [`Call::retry_open`] arranges that for an `open`,
+//! and [`reroute`] for any other request. [`Answer::PassToDatabaseAt`] also gives the handlers the companion's path, and
+//! [`Answer::Done`] is an empty success.
 
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::call::{Answer, Call, Result, errno, reroute};
+use super::call::{Answer, Call, Result, errno};
+use super::retries::reroute;
+use crate::nodes::database::KnownDatabase;
 use crate::nodes::names::Part;
-use crate::nodes::table::KnownDatabase;
 use crate::process;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::IgnoredPrograms;
 use litefs_py_files::{CLOSE_TIMEOUT, FileError};
 use litefs_py_fuse::OpenFlags;
 
-/// How often [`Call::is_closed_and_current`] looks whether a database is still open.
+/// How often [`Call::wait_until_closed`] looks whether a database is still open.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The argument of `turn_into_files` with which no empty companion files are created beside the converted file.
@@ -45,7 +50,7 @@ impl Call<'_> {
     pub fn find_companion(&self, name: &DatabaseName, suffix: &str) -> Result<Answer> {
         let is_wal_or_shm = [Part::Wal.suffix(), Part::Shm.suffix()].contains(&suffix);
         let is_hidden = |database: Arc<KnownDatabase>| {
-            !database.shm.is_opener(self.request.thread) && !shows_wal(&database)
+            !database.shm.is_daemon_thread(self.request.thread) && !shows_wal(&database)
         };
         if is_wal_or_shm && self.shared.inodes.find(name).is_none_or(is_hidden) {
             return errno(libc::ENOENT);
@@ -53,15 +58,15 @@ impl Call<'_> {
         Ok(Answer::PassToDatabaseAt(path_of(name, suffix)))
     }
 
-    /// Handles the unlink of a companion. Only SQLite's own unlinks remove anything, but the others succeed too, because
-    /// `rm -r` may get to a companion before the main file.
+    /// Handles the unlink of a companion. It always succeeds for a program other than SQLite, because `rm -r` may get to a
+    /// companion before the main file. But it removes only a `-journal`, and at most hides the others.
     pub async fn unlink_companion(&self, name: &DatabaseName, suffix: &str) -> Result<Answer> {
         let database = self.find_database(name)?;
         // SQLite commits a transaction by removing the journal.
         if suffix == Part::Journal.suffix() {
             return Ok(Answer::PassToDatabaseAt(path_of(name, suffix)));
         }
-        let is_closed = self.is_closed_and_current(&database).await;
+        let is_closed = self.wait_until_closed(&database).await;
         if !is_closed {
             // If the caller uses the database exclusively, this is SQLite ending its WAL, which has to take effect.
             // Otherwise the file stays until the main file is removed.
@@ -92,7 +97,7 @@ impl Call<'_> {
         // `O_RDWR` does not count as overwriting, because such a program may only want the file's locks.
         let is_write_only = flags.writes() && !flags.reads_and_writes();
         let overwrites = flags.truncates() || is_write_only;
-        if overwrites && part != Part::Position && self.is_closed_and_current(database).await {
+        if overwrites && part != Part::Position && self.wait_until_closed(database).await {
             self.convert_with_empty_companion(database, part).await?;
             return self.retry_open();
         }
@@ -106,7 +111,7 @@ impl Call<'_> {
     /// Prepares the truncation of a companion. If the database is closed, that cannot be SQLite's, and the database
     /// becomes an ordinary file. The kernel then looks the name up again (`do_sys_truncate`).
     pub async fn truncate_companion(&self, database: &KnownDatabase, part: Part) -> Result<Answer> {
-        if !self.is_closed_and_current(database).await {
+        if !self.wait_until_closed(database).await {
             return Ok(Answer::PassToDatabase);
         }
         self.convert_with_empty_companion(database, part).await?;
@@ -116,7 +121,7 @@ impl Call<'_> {
     /// Prepares the creation of a companion file. Turns the database into an ordinary file if it is closed, and returns
     /// whether it did.
     pub async fn turn_into_file_if_closed(&self, name: &DatabaseName) -> Result<bool> {
-        let is_closed = self.is_closed_and_current(&*self.find_database(name)?).await;
+        let is_closed = self.wait_until_closed(&*self.find_database(name)?).await;
         if is_closed {
             self.tree
                 .to_file
@@ -136,7 +141,7 @@ impl Call<'_> {
             Part::Journal => &["-journal"],
             Part::Wal => &["-wal"],
             Part::Shm => &["-shm"],
-            Part::Database | Part::Position => NO_COMPANIONS,
+            Part::Main | Part::Position => NO_COMPANIONS,
         };
         self.tree
             .to_file
@@ -144,11 +149,11 @@ impl Call<'_> {
             .await
     }
 
-    /// Returns whether no program on this node has the database open, and it was not deleted or replaced.
+    /// Waits until no program on this node has the database open. Returns false if it stays open, or was deleted or replaced.
     ///
-    /// The kernel reports a last close a moment after `close` has returned. So this waits up to [`CLOSE_TIMEOUT`] for
-    /// open handles to go away. If SQLite uses one of them, it returns false at once.
-    async fn is_closed_and_current(&self, database: &KnownDatabase) -> bool {
+    /// The kernel reports a last close a moment after `close` has returned, so the wait lasts up to [`CLOSE_TIMEOUT`]. If
+    /// SQLite uses one of the handles, it ends at once.
+    async fn wait_until_closed(&self, database: &KnownDatabase) -> bool {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         while database.storage.has_open_handles() {
             let is_used_by_sqlite = database.storage.is_used_by_sqlite();

@@ -1,9 +1,10 @@
 //! Makes a database behave like an ordinary file towards programs other than SQLite, such as `cp`, `rm` and `chmod`.
 //!
-//! Ordinary files are the *entries* of the *tree*, the replicated store of directories and files. A database is stored
-//! outside the tree. The entry at its path stays in the tree, hidden *beneath* the database, and has its permissions, its
-//! extended attributes and its `flock` locks. A [`Part`] is one of a database's files: the main file, or a *companion*
-//! such as `-wal`.
+//! Ordinary files are the *entries* of the *tree*, the replicated store of directories and files. Such a file becomes a
+//! database when SQLite locks it, and a file again when another program overwrites it. The database is stored outside the
+//! tree. The file's entry stays, hidden *beneath* the database, and has its permissions, its extended attributes and its
+//! `flock` locks. A [`Part`] is one of a database's files: the main file, or a *companion* such as `-wal` or the
+//! generated `-pos` ([`Part::Position`]).
 //!
 //! [`Call::on_database`] gets each request about a database that may involve the tree, and ends in one of three ways:
 //!
@@ -14,12 +15,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::call::{Answer, Call, Result, errno, reroute};
-use super::content::is_about_xattrs;
+use super::call::{Answer, Call, Result, errno};
 use super::conversion::life_cycle_event;
+use super::retries::reroute;
+use super::xattrs::is_about_xattrs;
+use crate::nodes::database::KnownDatabase;
 use crate::nodes::inodes::{Inode, instance_of};
 use crate::nodes::names::Part;
-use crate::nodes::table::KnownDatabase;
 use crate::process;
 use litefs_py_base::DatabaseName;
 use litefs_py_commit::IgnoredPrograms;
@@ -61,14 +63,15 @@ impl Call<'_> {
 
     /// Handles a request about one file of a database.
     async fn on_part(&self, database: &KnownDatabase, part: Part) -> Result<Answer> {
-        let is_main_file = part == Part::Database;
+        let is_main_file = part == Part::Main;
         if is_main_file && matches!(self.request.operation, Operation::SetLock(_)) {
-            // The kernel must use one inode for the main file, since each inode has its own page cache.
-            self.bind_and_check_inode(database).await?;
+            // Each inode has its own page cache, so the kernel must use only one for the main file. A program reads only after
+            // an open or a lock, so those two fail with ESTALE if they come through another inode.
+            self.require_main_inode(database).await?;
         }
         // An `fcntl` lock, a write or a truncation may show that the program is not SQLite, and needs an ordinary file.
         if is_main_file && let Some(event) = life_cycle_event(&self.request.operation) {
-            return self.follow_life_cycle(database, event).await;
+            return self.convert_if_needed(database, event).await;
         }
         match &self.request.operation {
             // A `flock` is taken on the entry beneath the database, like that of an ordinary file.
@@ -91,12 +94,12 @@ impl Call<'_> {
 
     /// Prepares the OPEN of the main file. With `O_TRUNC`, the database becomes an ordinary file.
     async fn open_database(&self, database: &KnownDatabase, flags: OpenFlags) -> Result<Answer> {
-        self.bind_and_check_inode(database).await?;
+        self.require_main_inode(database).await?;
         if flags.truncates() && self.shared.inodes.is_current(database) {
             self.convert_keeping_handles(database).await?;
             return reroute();
         }
-        // A `-wal` that `rm` has hidden is visible again once the database is opened.
+        // Removing the `-wal` of a closed database only hides it, and that ends when the database is opened.
         database.is_wal_removed.store(false, Ordering::Relaxed);
         Ok(Answer::PassToDatabase)
     }
@@ -104,7 +107,7 @@ impl Call<'_> {
     /// Returns the entry that has the extended attributes of this inode. Only the main file of a database has any.
     /// Setting one creates the entry if necessary, and reading does not.
     async fn id_for_xattrs(&self, inode: Option<Inode>) -> Result<Option<FileId>> {
-        let Some(Inode::Part { slot, part: Part::Database }) = inode else { return Ok(None) };
+        let Some(Inode::Part { slot, part: Part::Main }) = inode else { return Ok(None) };
         let database = self.shared.inodes.by_slot(slot).ok_or(FileError::Errno(libc::ESTALE))?;
         if matches!(self.request.operation, Operation::SetXattr { .. }) {
             return self.id_of_entry_beneath(&database).await.map(Some);
@@ -115,7 +118,7 @@ impl Call<'_> {
     /// Returns the id of the entry beneath the database, and creates that entry if there is none.
     async fn id_of_entry_beneath(&self, database: &KnownDatabase) -> Result<FileId> {
         match instance_of(self.request.node) {
-            // The database uses the inode of the file that it began as.
+            // The request's inode is one of the tree, because the database has kept that of the file that it began as.
             Some(instance) => Ok(instance.file),
             None if self.shared.inodes.is_current(database) => {
                 self.tree.database_entries.id_of(&database.name).await
@@ -136,7 +139,7 @@ impl Call<'_> {
         let Attributes { mode, owner: uid, group: gid, mtime_ns, .. } = *wanted;
         let new = NewAttributes { mode, uid, gid, mtime_ns };
         let changes_anything = new != NewAttributes::default();
-        if part == Part::Database && changes_anything && self.shared.inodes.is_current(database) {
+        if part == Part::Main && changes_anything && self.shared.inodes.is_current(database) {
             self.tree.attributes.set_database_attributes(database.name.clone(), new).await?;
         }
         let attributes = self.shared.ownership.part_attributes(database, part, &self.shared.inodes);

@@ -64,6 +64,29 @@ struct Process {
     scan: Scan,
 }
 
+impl Process {
+    /// Stops waiting for the descriptors that a scan has `found`, and for those that have had time enough to appear.
+    fn stop_awaiting(&mut self, found: &[Descriptor], scan_began: Instant) {
+        // A directory may be open several times. So count, by inode, the opens minus the descriptors that were found.
+        let mut missing_by_inode: HashMap<u64, isize> = HashMap::new();
+        for directory in self.opened.values() {
+            *missing_by_inode.entry(directory.inode).or_default() += 1;
+        }
+        for descriptor in found {
+            *missing_by_inode.entry(descriptor.inode).or_default() -= 1;
+        }
+        for directory in self.opened.values_mut() {
+            let Some(opened_at) = directory.awaited_since else { continue };
+            let is_missing = missing_by_inode.get(&directory.inode).is_some_and(|count| *count > 0);
+            let is_found = !is_missing && opened_at <= scan_began;
+            let has_timed_out = opened_at + DESCRIPTOR_TIMEOUT <= scan_began;
+            if is_found || has_timed_out {
+                directory.awaited_since = None;
+            }
+        }
+    }
+}
+
 /// The process that a thread belongs to, and when that was read.
 struct CachedThread {
     pid: u32,
@@ -164,9 +187,10 @@ impl Descriptors {
     pub fn known_locks(&self, thread: u32) -> LockSurvey {
         let mut survey = LockSurvey::default();
         let remembered = self.walk_ancestors(thread, &mut survey);
-        for (pid, scanned) in remembered.into_iter().rev() {
-            match Descriptor::read(pid, scanned.number) {
-                Ok(Descriptor { number, inode, flock, .. }) if inode == scanned.inode => {
+        // The walk goes from child to parent, and the survey lists the oldest ancestor first.
+        for (pid, earlier) in remembered.into_iter().rev() {
+            match Descriptor::read(pid, earlier.number) {
+                Ok(Descriptor { number, inode, flock, .. }) if inode == earlier.inode => {
                     if let Some(flock) = flock {
                         survey.locks.push(ObservedLock { flock, pid, descriptor: Some(number) });
                     }
@@ -184,7 +208,7 @@ impl Descriptors {
     /// each with the id of its process, and fills in `survey.unscanned` and `survey.hidden`.
     fn walk_ancestors(&self, thread: u32, survey: &mut LockSurvey) -> Vec<(u32, Descriptor)> {
         let mut processes = self.0.lock();
-        let mut scanned = Vec::new();
+        let mut remembered = Vec::new();
         // The id of a process is also that of its main thread, so `process_of` accepts both.
         let mut next_id = thread;
         for _ in 0..ANCESTORS_MAX {
@@ -197,7 +221,7 @@ impl Descriptors {
                     if awaits_descriptor {
                         survey.unscanned.push(pid);
                     }
-                    scanned.extend(descriptors.iter().map(|descriptor| (pid, *descriptor)));
+                    remembered.extend(descriptors.iter().map(|descriptor| (pid, *descriptor)));
                 }
                 Scan::Hidden => {
                     // They go to the front, so that ancestors come before their descendants.
@@ -212,7 +236,7 @@ impl Descriptors {
                 break;
             }
         }
-        scanned
+        remembered
     }
 
     /// Reads all descriptors of a process, and remembers those for whose inode `may_be_directory` holds. It blocks.
@@ -225,25 +249,7 @@ impl Descriptors {
         }
         let mut processes = self.0.lock();
         let Some(process) = processes.all.get_mut(&pid) else { return };
-
-        // A directory may be open several times. So count, by inode, the opens minus the descriptors that were found.
-        let mut missing_descriptors: HashMap<u64, isize> = HashMap::new();
-        for directory in process.opened.values() {
-            *missing_descriptors.entry(directory.inode).or_default() += 1;
-        }
-        for descriptor in descriptors.as_deref().unwrap_or_default() {
-            *missing_descriptors.entry(descriptor.inode).or_default() -= 1;
-        }
-        // An open needs no further scan if it preceded this one and its descriptor was found, or if the descriptor has
-        // had time enough to appear.
-        for directory in process.opened.values_mut() {
-            let is_found =
-                missing_descriptors.get(&directory.inode).is_none_or(|count| *count <= 0);
-            let age_min = if is_found { Duration::ZERO } else { DESCRIPTOR_TIMEOUT };
-            if directory.awaited_since.is_some_and(|opened_at| opened_at + age_min <= scan_began) {
-                directory.awaited_since = None;
-            }
-        }
+        process.stop_awaiting(descriptors.as_deref().unwrap_or_default(), scan_began);
         process.scan = descriptors.map_or(Scan::Hidden, Scan::Known);
     }
 }

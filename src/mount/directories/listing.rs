@@ -17,8 +17,10 @@ use crate::nodes::names::{Part, Special};
 use crate::nodes::special;
 use crate::shared::SharedState;
 use litefs_py_commit::file_api::{DatabaseFiles, FileKind};
-use litefs_py_files::{EntryRequest, FileId, FileInstance, ROOT, Subject};
-use litefs_py_fuse::{DirectoryListing, FileHandle, FileType, INodeNo};
+use litefs_py_files::{
+    CacheTimes, Entry, EntryRequest, FileId, FileInstance, ROOT, Revision, Subject,
+};
+use litefs_py_fuse::{DirectoryListing, FileAttr, FileHandle, FileType, INodeNo};
 
 /// How many names are read from the tree at once.
 const BATCH_NAMES: u32 = 512;
@@ -41,16 +43,18 @@ impl TreeDirectory {
     /// too. So a companion without which the copy would be incomplete comes before the main file. The other companions
     /// come after it, and only in the root directory, where LiteFS lists them too.
     fn parts_of(&self, database: &dyn DatabaseFiles) -> impl Iterator<Item = Part> {
-        // While SQLite does not use a database, its main file reads as if the WAL were checkpointed.
+        // While SQLite does not use a database, its main file reads as if the WAL were checkpointed. A copy of the main
+        // file alone is then complete.
         let copy_needs_wal = database.is_used_by_sqlite() && database.has_uncheckpointed_frames();
         let is_root = self.id == ROOT;
-        // `shows_wal` is false after a program has removed the `-wal` or `-shm` of a closed database.
+        // `shows_wal` is false after a program has removed the `-wal` or `-shm` of a closed database. That cannot have
+        // happened to a database for which the mount has no state yet (`by_slot`).
         let lists_wal_and_shm = is_root
             && self.shared.inodes.by_slot(database.slot()).is_none_or(|state| shows_wal(&state));
         let parts = [
             (Part::Journal, database.exists(FileKind::Journal)),
             (Part::Wal, copy_needs_wal),
-            (Part::Database, true),
+            (Part::Main, true),
             // The WAL is listed here unless it came before the main file.
             (Part::Wal, !copy_needs_wal && lists_wal_and_shm && database.exists(FileKind::Wal)),
             (Part::Shm, lists_wal_and_shm && database.exists(FileKind::Shm)),
@@ -82,7 +86,7 @@ impl TreeDirectory {
         let may_be_in_tree = |entry: &&mut ListingEntry| {
             matches!(
                 Inode::from_number(entry.inode),
-                Some(Inode::Part { part: Part::Database | Part::Position, .. })
+                Some(Inode::Part { part: Part::Main | Part::Position, .. })
             )
         };
         let candidates: Vec<_> = entries.iter_mut().filter(may_be_in_tree).collect();
@@ -151,7 +155,8 @@ impl Call<'_> {
         let handle = self.shared.next_handle();
         self.shared.listings.open(handle);
         let inode = st_ino_of(directory).0;
-        // The process may go on to `flock` the directory, which the kernel does not report, so it has to be watched.
+        // The process may go on to `flock` the directory, which the kernel does not report. So its descriptors have to be
+        // searched for such a lock, which the node must then take in the cluster.
         self.context.directory_locks.note_opened(handle, inode, self.request.thread);
         Answer::Opened { handle, keeps_cache: false }
     }
@@ -160,7 +165,8 @@ impl Call<'_> {
     pub fn close_directory(&self, handle: FileHandle) -> Answer {
         self.context.directory_locks.note_closed(handle);
         let listing = self.shared.listings.close(handle);
-        // A long listing is kept in a file, which `rewind` deletes. That blocks, so it runs on another thread.
+        // A long listing is kept in a file. `rewind` discards the entries, and deletes that file. That blocks, so it runs
+        // on another thread.
         if listing.lock().has_file() {
             self.tree.listing_pool.start(move || listing.lock().rewind());
         }
@@ -233,24 +239,34 @@ impl Call<'_> {
         let mut tree_entries =
             self.tree.names.entries_named(directory, &names).unwrap_or_default().into_iter();
         for (listed, next_offset) in &entries {
-            // The name may stand for another file since it was listed, or only for the tombstone that a database leaves
-            // in the tree while it is being deleted.
-            let current = match tree_entries.next().flatten() {
-                Some(entry) if st_ino_of(entry.id) == listed.inode && !entry.is_tombstone() => {
-                    self.attributes_to_cache(entry, revision, EntryRequest::Listing).ok()
-                }
-                _ => None,
-            };
-            let lookup = match &current {
-                Some((attributes, times)) if !times.name.is_zero() => {
-                    Some((attributes, times.name, times.attributes))
-                }
-                _ => None,
-            };
+            let tree_entry = tree_entries.next().flatten();
+            let cacheable =
+                tree_entry.and_then(|entry| self.cacheable_attributes(listed, entry, revision));
+            let lookup = cacheable
+                .as_ref()
+                .map(|(attributes, ttls)| (attributes, ttls.name, ttls.attributes));
             // Each entry of the answer consists of the result of a lookup, which may be empty, and then the name.
             answer.add_lookup(lookup, GENERATION);
             answer.add(listed.inode, *next_offset, listed.kind, &listed.name);
         }
         Ok(Answer::Data(answer.bytes().to_vec()))
+    }
+
+    /// Returns the attributes of a `listed` name, whose present entry in the tree is `entry`, and how long the kernel may
+    /// cache the name and the attributes. `None` means that the name has to be listed without them.
+    fn cacheable_attributes(
+        &self,
+        listed: &ListingEntry,
+        entry: Entry,
+        revision: Revision,
+    ) -> Option<(FileAttr, CacheTimes)> {
+        // The name may stand for another file since it was listed, or only for the tombstone that a database leaves in
+        // the tree while it is being deleted.
+        if st_ino_of(entry.id) != listed.inode || entry.is_tombstone() {
+            return None;
+        }
+        let (attributes, ttls) =
+            self.attributes_to_cache(entry, revision, EntryRequest::Listing).ok()?;
+        (!ttls.name.is_zero()).then_some((attributes, ttls))
     }
 }

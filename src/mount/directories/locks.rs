@@ -22,7 +22,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::call::{Answer, Call, Result, needs_no_flush};
+use super::call::{Answer, Call, Result};
+use super::handles::needs_no_flush;
 use crate::locks::{lock_kind_from_type, lock_type_from_kind};
 use litefs_py_base::ports::{ByteRange, LockKind};
 use litefs_py_commit::file_api::life_cycle;

@@ -1,13 +1,13 @@
 //! Decides whether a request is about a database or about the tree, calls its handler, and sends the answer.
 //!
-//! The *tree* is the replicated store of directories and ordinary files, and an *instance* is one open version of such a
-//! file. Databases are stored outside the tree, and have their own handlers (`self.shared`). A file can become a database
-//! and the reverse, while the kernel keeps using the same inode. So [`TreeContext::resolve`] first maps the inode in the
-//! request to the one that it stands for at the moment, which is called `inode` here.
+//! The *tree* is the replicated store of directories and ordinary files. Each of its inodes is an *instance*: a directory,
+//! or one open version of a file. Databases are stored outside it, and `self.shared` has their handlers. A file can
+//! become a database and the reverse, while the kernel keeps using the same inode. So [`TreeContext::resolve`] first maps
+//! the inode in the request to the one that it stands for at the moment, which is called `inode` here.
 //!
 //! A request takes one of two paths:
 //!
-//! - If [`TreeContext::database_only_inode`] finds that the tree is not involved, the FUSE worker calls the handlers for
+//! - If [`TreeContext::inode_for_fast_path`] finds that the tree is not involved, the FUSE worker calls the handlers for
 //!   databases at once. This is the fast path for SQLite's transactions.
 //! - Any other request runs as an async task in [`TreeContext::route_and_reply`], because it may wait for the cluster.
 //!
@@ -18,15 +18,18 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
-use super::call::{Answer, Call, Result, TreeContext, needs_no_flush};
-use super::content::is_about_xattrs;
+use super::call::{Answer, Call, Result, TreeContext};
 use super::conversion::stays_a_database;
+use super::directory_locks::Readiness;
+use super::handles::needs_no_flush;
 use super::operations::{changes_metadata, changes_name, relies_on_locks};
+use super::xattrs::is_about_xattrs;
 use crate::lock_caches::lock_cache_key;
 use crate::nodes::caching::{DIRECTORY_TTL, ZERO_TTL};
+use crate::nodes::database::KnownDatabase;
 use crate::nodes::inodes::{GENERATION, Inode, instance_of};
 use crate::nodes::names::Part;
-use crate::nodes::table::KnownDatabase;
+use crate::shared::Target;
 use litefs_py_files::{FileError, on_behalf_of};
 use litefs_py_fuse::{
     Errno, FileHandle, FopenFlags, INodeNo, Lock, Opened, Operation, Reply, Request,
@@ -34,8 +37,8 @@ use litefs_py_fuse::{
 
 impl TreeContext {
     /// If the request does not involve the tree, returns the resolved inode with which the handlers for databases can
-    /// answer it at once. That is true of all requests that SQLite makes in a transaction.
-    pub fn database_only_inode(&self, request: &Request<'_>) -> Option<INodeNo> {
+    /// answer it at once. That is true of all requests that SQLite makes in a transaction. `None` means the slow path.
+    pub fn inode_for_fast_path(&self, request: &Request<'_>) -> Option<INodeNo> {
         // This project's client library maps a small hidden file, its *lock cache*, to save lock requests. The handlers
         // for databases serve that file.
         let is_about_lock_cache = lock_cache_key(request).is_some();
@@ -71,11 +74,14 @@ impl TreeContext {
 
     /// Whether an `fcntl` lock on a file of a database needs no preparation.
     fn can_lock_on_fast_path(&self, inode: INodeNo, request: &Request<'_>, lock: &Lock) -> bool {
-        if lock.kind != libc::F_UNLCK && !self.directory_locks.has_needed_locks(request) {
+        if lock.kind != libc::F_UNLCK
+            && self.directory_locks.quick_check(request) == Readiness::MustAcquire
+        {
             return false;
         }
         let Some(database) = self.database_of_main_file(inode) else { return true };
-        // The kernel must use one inode for a main file. The slow path chooses that inode, and refuses any other.
+        // A main file can be known under two inodes: the database's own, and that of the file which it began as. Each has
+        // its own page cache, so only one may be used. The slow path chooses that one, and refuses the other.
         let uses_main_inode = database.main_inode.get() == Some(&request.node);
         uses_main_inode && stays_a_database(&database, &request.operation)
     }
@@ -83,7 +89,7 @@ impl TreeContext {
     /// Returns the database whose main file this is, if any.
     fn database_of_main_file(&self, inode: INodeNo) -> Option<Arc<KnownDatabase>> {
         match Inode::from_number(inode) {
-            Some(Inode::Part { slot, part: Part::Database }) => self.shared.inodes.by_slot(slot),
+            Some(Inode::Part { slot, part: Part::Main }) => self.shared.inodes.by_slot(slot),
             _ => None,
         }
     }
@@ -161,10 +167,9 @@ impl TreeContext {
                 );
             }
             Answer::LockStatus { start, end, kind, pid } => reply.locked(start, end, kind, pid),
-            // The second argument is a path that replaces the name in the request.
-            Answer::PassToDatabase => self.shared.answer(inode, None, request, reply),
+            Answer::PassToDatabase => self.shared.answer(Target::Inode(inode), request, reply),
             Answer::PassToDatabaseAt(path) => {
-                self.shared.answer(INodeNo::ROOT, Some(OsStr::from_bytes(&path)), request, reply);
+                self.shared.answer(Target::Path(OsStr::from_bytes(&path)), request, reply);
             }
         }
     }
@@ -175,7 +180,9 @@ impl Call<'_> {
     async fn run_under_locks(&self, inode: INodeNo) -> Result<Answer> {
         let Request { operation, thread, .. } = self.request;
         let directory_locks = &self.context.directory_locks;
-        if relies_on_locks(operation) && !directory_locks.has_needed_locks(self.request) {
+        if relies_on_locks(operation)
+            && directory_locks.quick_check(self.request) == Readiness::MustAcquire
+        {
             Box::pin(directory_locks.acquire_for(self.request)).await?;
         }
         if changes_metadata(operation) {
@@ -218,10 +225,10 @@ impl Call<'_> {
             }
             _ => Box::pin(self.on_content(instance)).await,
         };
-        // The file has become a database. `bind` makes this inode resolve to that, so `route_and_reply` runs the request
-        // again when it gets the error.
+        // The file has become a database. This makes the file's inode resolve to that database. `route_and_reply` notices
+        // the change when it gets the error, and runs the request again.
         if let Err(FileError::IsDatabase(name)) = &answer {
-            self.bind(name, Some(instance)).await?;
+            self.ensure_main_inode(name, Some(instance)).await?;
         }
         answer
     }

@@ -48,7 +48,7 @@ pub(crate) const UNCACHED_NO_FLUSH: FopenFlags =
 pub(crate) fn open_flags(part: Part) -> FopenFlags {
     match part {
         // Both need FLUSH, because it releases POSIX locks.
-        Part::Database | Part::Shm => FopenFlags::FOPEN_KEEP_CACHE,
+        Part::Main | Part::Shm => FopenFlags::FOPEN_KEEP_CACHE,
         // Without the parallel flag, each write would wait for the one before it. The write that completes a
         // transaction is answered only when the cluster has committed that.
         Part::Wal => {
@@ -63,7 +63,7 @@ pub(crate) fn open_flags(part: Part) -> FopenFlags {
 /// The flags for the daemon's own open of a shm through the mount, by which it shares the page cache with applications
 /// if there is no passthrough. With FLUSH, closing the file would wait for an answer from this very process. A killed
 /// daemon cannot give one, and would hang in the kernel forever.
-pub(crate) const OWN_SHM: FopenFlags =
+pub(crate) const OWN_SHM_FLAGS: FopenFlags =
     FopenFlags::FOPEN_KEEP_CACHE.union(FopenFlags::FOPEN_NOFLUSH);
 
 /// How long the answer to a refused write waits for the kernel to drop its bytes.
@@ -116,7 +116,7 @@ impl DatabaseCache {
     /// error. So the bytes should be gone before the program gets the answer. But the kernel may keep the page locked
     /// until that answer, and the invalidation then blocks. So a second thread answers when the invalidation has
     /// finished, or else after [`DROP_TIMEOUT`], which unlocks the page and lets the invalidation finish.
-    pub(crate) fn drop_refused(
+    pub(crate) fn drop_refused_write(
         self,
         offset: u64,
         len: u64,
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn files_with_posix_locks_are_flushed() {
-        for part in [Part::Database, Part::Shm] {
+        for part in [Part::Main, Part::Shm] {
             assert!(!open_flags(part).contains(FopenFlags::FOPEN_NOFLUSH));
         }
     }

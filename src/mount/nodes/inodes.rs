@@ -10,18 +10,18 @@
 //! The number of a database's file is made of the kind of file (its *part*) and of the database's *slot*. The crate
 //! `commit` gives a new slot to each *incarnation* of a name, which lasts from the creation of a database to its deletion.
 //! A journal that is deleted and created again keeps its number. The WAL has two numbers, as
-//! [`KnownDatabase::idle_wal_inode`](crate::nodes::table::KnownDatabase::idle_wal_inode) explains.
+//! [`KnownDatabase::idle_wal_inode`](crate::nodes::database::KnownDatabase::idle_wal_inode) explains.
 //!
 //! # Rules
 //!
-//! - **Inode numbers are never reused.** A slot is assigned only once, also across restarts, so a number never stands for
-//!   another database. Without that, the kernel shows the cached pages of a deleted database as those of a new one.
+//! - **An inode number never stands for another database.** A slot is assigned only once, also across restarts. Without
+//!   that, the kernel shows the cached pages of a deleted database as those of a new one.
 
 use crate::nodes::names::{Part, Special};
 use litefs_py_files::{FileId, FileInstance, ROOT, inode_of};
 use litefs_py_fuse::{Generation, INodeNo};
 
-/// Inode numbers are never reused, so there is only one generation.
+/// An inode number never passes to another database or entry, so there is only one generation.
 pub(crate) const GENERATION: Generation = Generation(1);
 
 /// The first number of a database. Lower numbers belong to the root directory and to the generated files.
@@ -108,7 +108,7 @@ const SECOND_WAL: u64 = 5;
 
 fn part_number(part: Part) -> u64 {
     match part {
-        Part::Database => 0,
+        Part::Main => 0,
         Part::Journal => 1,
         Part::Wal => 2,
         Part::Shm => 3,

@@ -5,8 +5,8 @@
 //!
 //! - [`names`] parses a path into a database and one of its files, which is called a *part*.
 //! - [`inodes`] assigns the inode numbers.
-//! - [`table`] has the [`InodeTable`](table::InodeTable), with a [`KnownDatabase`](table::KnownDatabase) for each database
-//!   whose inodes the kernel may hold.
+//! - [`table`] has the [`InodeTable`](table::InodeTable), with the state of each [`database`] whose inodes the kernel may
+//!   hold. [`bindings`] lists the databases that use the inode of an ordinary file.
 //! - [`attributes`] computes what `stat` shows.
 //! - [`caching`] says what the kernel may cache, and tells it about changes that did not go through the mount.
 //! - [`shm`] lets the applications and the daemon map the same wal-index.
@@ -14,8 +14,10 @@
 //! - [`special`] generates the text files that LiteFS has too.
 
 pub mod attributes;
+pub mod bindings;
 pub mod caching;
 pub mod copies;
+pub mod database;
 pub mod file_cache;
 pub mod inodes;
 pub mod names;

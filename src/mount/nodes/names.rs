@@ -12,7 +12,8 @@ use litefs_py_commit::file_api::FileKind;
 /// One of the files that the mount shows for each database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
-    Database,
+    /// The main file.
+    Main,
     Journal,
     Wal,
     Shm,
@@ -22,12 +23,12 @@ pub(crate) enum Part {
 
 impl Part {
     pub(crate) const ALL: [Part; 5] =
-        [Part::Database, Part::Journal, Part::Wal, Part::Shm, Part::Position];
+        [Part::Main, Part::Journal, Part::Wal, Part::Shm, Part::Position];
 
     /// The suffix that follows the database's name.
     pub(crate) fn suffix(self) -> &'static str {
         match self {
-            Part::Database => "",
+            Part::Main => "",
             Part::Journal => "-journal",
             Part::Wal => "-wal",
             Part::Shm => "-shm",
@@ -38,7 +39,7 @@ impl Part {
     /// Returns the kind under which the crate `commit` stores this file, or `None` for `-pos`, which the mount generates.
     pub(crate) fn stored_kind(self) -> Option<FileKind> {
         match self {
-            Part::Database => Some(FileKind::Database),
+            Part::Main => Some(FileKind::Database),
             Part::Journal => Some(FileKind::Journal),
             Part::Wal => Some(FileKind::Wal),
             Part::Shm => Some(FileKind::Shm),
@@ -105,13 +106,13 @@ pub(crate) fn parse(name: &OsStr) -> Result<Name, BadName> {
         return Err(BadName::SuperJournal);
     }
     for part in Part::ALL {
-        if part != Part::Database
+        if part != Part::Main
             && let Some(base) = name.strip_suffix(part.suffix())
         {
             return Ok(Name::File(database(base)?, part));
         }
     }
-    Ok(Name::File(database(name)?, Part::Database))
+    Ok(Name::File(database(name)?, Part::Main))
 }
 
 /// If `name` is that of a super-journal, returns the name of its database. SQLite names a super-journal
@@ -135,7 +136,7 @@ mod tests {
 
     #[test]
     fn files_of_a_database_are_told_apart() {
-        assert_eq!(name("app.db"), Ok(file("app.db", Part::Database)));
+        assert_eq!(name("app.db"), Ok(file("app.db", Part::Main)));
         assert_eq!(name("app.db-journal"), Ok(file("app.db", Part::Journal)));
         assert_eq!(name("app.db-wal"), Ok(file("app.db", Part::Wal)));
         assert_eq!(name("app.db-shm"), Ok(file("app.db", Part::Shm)));

@@ -13,7 +13,7 @@
 //!
 //! 1. An application's OPEN arrives, and its handler calls [`when_opened`] without answering.
 //! 2. A new thread of the daemon opens the file. A FUSE worker cannot do that, because it would wait for itself.
-//! 3. The OPEN of that thread arrives. Its handler recognises the thread ([`Shm::is_opener`]), and answers at once.
+//! 3. The OPEN of that thread arrives. Its handler recognises the thread ([`Shm::is_daemon_thread`]), and answers at once.
 //! 4. The thread hands the file to the database, and then the application's OPEN is answered.
 //!
 //! The request in step 1 must not be a CREATE, during which the kernel holds the directory's lock, because step 2 needs
@@ -28,9 +28,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::nodes::database::KnownDatabase;
 use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
-use crate::nodes::table::KnownDatabase;
 use crate::shared::SharedState;
 use litefs_py_commit::file_api;
 use litefs_py_fuse::{BackingId, Errno, FileHandle};
@@ -148,7 +148,7 @@ impl Shm {
     }
 
     /// Whether this thread is the one that opens the shm for the daemon.
-    pub(crate) fn is_opener(&self, thread: u32) -> bool {
+    pub(crate) fn is_daemon_thread(&self, thread: u32) -> bool {
         matches!(&*self.state(), ShmState::Opening { thread: Some(opener), .. } if *opener == thread)
     }
 
@@ -215,7 +215,7 @@ fn run_opener(shared: &SharedState, database: &KnownDatabase) {
 
 /// Opens the shm as any program would, and hands the file to the database, which uses it as its wal-index from now on.
 fn open_through_mount(shared: &SharedState, database: &KnownDatabase) -> Result<(), Errno> {
-    let path = shared.path.join(format!("{}{}", database.name, Part::Shm.suffix()));
+    let path = shared.mount_point.join(format!("{}{}", database.name, Part::Shm.suffix()));
     let file = File::options().read(true).write(true).open(path)?;
     // The database may have been deleted and created again meanwhile.
     let expected = Inode::Part { slot: database.slot, part: Part::Shm }.number();

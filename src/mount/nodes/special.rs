@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 
+use crate::nodes::database::KnownDatabase;
 use crate::nodes::names::Special;
-use crate::nodes::table::KnownDatabase;
 use litefs_py_commit::file_api::Databases;
 use litefs_py_fuse::FileHandle;
 

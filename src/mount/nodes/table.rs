@@ -8,153 +8,41 @@
 //! kernel keeps using ([`Bindings`]).
 //!
 //! The kernel counts how often it was given an inode, and returns that count with FORGET. A database leaves the table
-//! when the kernel holds none of its inodes, no program has it open, and it was deleted or replaced.
+//! when that count is 0, no program has it open, and it was deleted or replaced. Any later request for it gets ESTALE.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::SystemTime;
-use std::{fs, io};
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 
+use crate::nodes::bindings::Bindings;
 use crate::nodes::caching::{DatabaseCache, NameChanges, log_failed_notification};
-use crate::nodes::copies::CopyTracker;
-use crate::nodes::inodes::{self, Inode};
+use crate::nodes::database::{CachedEntry, KnownDatabase};
+use crate::nodes::inodes::Inode;
 use crate::nodes::names::Part;
-use crate::nodes::shm::Shm;
+use litefs_py_base::DatabaseName;
 use litefs_py_base::ports::KernelCache;
-use litefs_py_base::{DatabaseName, Position};
 use litefs_py_commit::file_api::{DatabaseFiles, Databases};
-use litefs_py_files::{Entry, Files, Revision};
+use litefs_py_files::{Entry, Files};
 use litefs_py_fuse::{Connection, Errno, INodeNo, Notifier};
 
-/// No file has this number.
-const NO_INODE: u64 = 0;
 /// Deleted databases are swept from the table when it reaches this size, and then whenever its size has doubled.
 const SWEEP_SIZE_MIN: usize = 64;
 
-/// The result of the last successful search for a database's entry in the tree.
-struct CachedEntry {
-    /// The tree's revision at that time. The result is valid while the revision stays the same.
-    revision: Revision,
-    entry: Option<Arc<Entry>>,
-}
-
-/// A position of a database (transaction number and checksum), and when the mount first saw it.
-struct ObservedPosition {
-    position: Position,
-    since: SystemTime,
-}
-
-/// One incarnation of a database, as the kernel knows it.
-pub(crate) struct KnownDatabase {
-    /// The database's files, as the crate `commit` stores them.
-    pub(crate) storage: Arc<dyn DatabaseFiles>,
-    pub(crate) name: DatabaseName,
-    pub(crate) slot: u64,
-    /// How the daemon and the applications share the memory of the `-shm` file.
-    pub(crate) shm: Shm,
-    /// The inode of the main file: that of the ordinary file which the database began as, or else the one that is
-    /// derived from the slot. It is chosen when a program first asks for the database.
-    pub(crate) main_inode: OnceLock<INodeNo>,
-    /// The processes that may be copying the database without SQLite.
-    pub(crate) copies: CopyTracker,
-    /// Whether a program has unlinked the `-wal` or `-shm` since the database was last opened. Such an unlink only
-    /// hides the two files.
-    pub(crate) is_wal_removed: AtomicBool,
-    /// The user who last created the journal, and who is shown as its owner. With the value 0, the journal has the
-    /// database's owner, which is also what SQLite sets when it runs as root (`robustFchown`, `os_unix.c`).
-    pub(crate) journal_creator: AtomicU32,
-    /// The cache behind [`InodeTable::entry`].
-    cached_entry: Mutex<Option<CachedEntry>>,
-    /// The total number of references that the kernel holds to the inodes of all files of this database.
-    references: Mutex<u64>,
-    /// The state behind [`Self::modified`].
-    last_position: Mutex<ObservedPosition>,
-    /// The inode through which the WAL is being written, or [`NO_INODE`].
-    wal_in_use: AtomicU64,
-}
-
-impl KnownDatabase {
-    fn new(storage: Arc<dyn DatabaseFiles>) -> Self {
-        let position = storage.position();
-        Self {
-            name: storage.name(),
-            slot: storage.slot(),
-            storage,
-            shm: Shm::default(),
-            main_inode: OnceLock::new(),
-            copies: CopyTracker::default(),
-            is_wal_removed: AtomicBool::new(false),
-            journal_creator: AtomicU32::new(0),
-            cached_entry: Mutex::default(),
-            references: Mutex::new(0),
-            last_position: Mutex::new(ObservedPosition { position, since: SystemTime::now() }),
-            wal_in_use: AtomicU64::new(NO_INODE),
-        }
-    }
-
-    /// Returns the inode number for a lookup of the WAL. The WAL has two, and this is one that is not being written.
-    ///
-    /// The kernel keeps an inode locked until its write is answered, which takes long for a COMMIT without a quorum.
-    /// SQLite as root calls fchown(2) when it opens the WAL (`robustFchown`, `os_unix.c`), which needs the same lock.
-    /// With only one inode, a new reader would be blocked by that COMMIT. Both inodes show the same bytes, because the
-    /// WAL is never cached.
-    pub(crate) fn idle_wal_inode(&self) -> Option<INodeNo> {
-        let first = Inode::Part { slot: self.slot, part: Part::Wal }.number()?;
-        let in_use = self.wal_in_use.load(Ordering::Acquire);
-        if in_use == first.0 { inodes::second_wal(self.slot) } else { Some(first) }
-    }
-
-    pub(crate) fn wal_write_begins(&self, inode: INodeNo) {
-        self.wal_in_use.store(inode.0, Ordering::Release);
-    }
-
-    pub(crate) fn wal_write_ended(&self) {
-        self.wal_in_use.store(NO_INODE, Ordering::Release);
-    }
-
-    /// Returns when the mount first saw the present position. That serves as the mtime of a database whose last commit
-    /// has no known time. The kernel's caching does not depend on it (`FUSE_EXPLICIT_INVAL_DATA`).
-    pub(crate) fn modified(&self) -> SystemTime {
-        let position = self.storage.position();
-        let mut observed = self.last_position.lock();
-        if observed.position != position {
-            *observed = ObservedPosition { position, since: SystemTime::now() };
-        }
-        observed.since
-    }
-
-    /// Counts a reference to one of its inodes that the kernel is about to get.
-    pub(crate) fn add_reference(&self) {
-        let mut references = self.references.lock();
-        *references = references.saturating_add(1);
-    }
-
-    /// Subtracts `count` references, and returns whether none is left.
-    fn drop_references(&self, count: u64) -> bool {
-        let mut references = self.references.lock();
-        *references = references.saturating_sub(count);
-        *references == 0
-    }
-
-    fn is_unreferenced(&self) -> bool {
-        *self.references.lock() == 0
-    }
-}
-
-/// The state of the pages that the kernel may have cached for the inode that a database is given.
+/// Whether the kernel's cached pages of an inode can stay when that becomes a database's main inode.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CachedPages {
+    /// The previous daemon has served the same database through this inode.
     Valid,
+    /// The pages may be those of the ordinary file that the database began as.
     Outdated,
 }
 
 /// The databases whose inodes the kernel may hold.
 pub(crate) struct InodeTable {
-    /// All databases of this node.
+    /// All databases of this node, as the crate `commit` stores them.
     pub(crate) databases: Arc<dyn Databases>,
     /// The directories and ordinary files.
     pub(crate) tree: Arc<Files>,
@@ -193,9 +81,9 @@ impl InodeTable {
     pub(crate) fn resume(&self, connection: &Arc<Connection>) {
         self.use_connection(connection);
         let bound_inodes = self.bindings.load();
-        for files in self.databases.list() {
-            let inherited_shm = files.inherited_backing();
-            let database = self.get_or_insert(files);
+        for storage in self.databases.list() {
+            let inherited_shm = storage.inherited_backing();
+            let database = self.get_or_insert(storage);
             // A database that is bound or open has to keep the inode that the kernel has for it.
             let bound_inode = bound_inodes.get(&database.slot).copied();
             if database.main_inode.get().is_none()
@@ -227,7 +115,7 @@ impl InodeTable {
 
     /// Returns the database that has this name at the moment, and adds it to the table if necessary.
     pub(crate) fn find(&self, name: &DatabaseName) -> Option<Arc<KnownDatabase>> {
-        self.databases.get(name).map(|files| self.get_or_insert(files))
+        self.databases.get(name).map(|storage| self.get_or_insert(storage))
     }
 
     /// Returns the database that was assigned this slot, if it is in the table.
@@ -237,16 +125,16 @@ impl InodeTable {
 
     /// Whether the database's name still refers to this incarnation. That ends with a deletion or a restore.
     pub(crate) fn is_current(&self, database: &KnownDatabase) -> bool {
-        self.databases.get(&database.name).is_some_and(|files| files.slot() == database.slot)
+        self.databases.get(&database.name).is_some_and(|storage| storage.slot() == database.slot)
     }
 
     /// Finds the database in the table, or adds it.
-    pub(crate) fn get_or_insert(&self, files: Arc<dyn DatabaseFiles>) -> Arc<KnownDatabase> {
-        let slot = files.slot();
+    pub(crate) fn get_or_insert(&self, storage: Arc<dyn DatabaseFiles>) -> Arc<KnownDatabase> {
+        let slot = storage.slot();
         if let Some(database) = self.by_slot(slot) {
             return database;
         }
-        let fresh = Arc::new(KnownDatabase::new(files));
+        let fresh = Arc::new(KnownDatabase::new(storage));
         let mut table = self.table.write();
         if let Some(database) = table.get(&slot) {
             return database.clone();
@@ -269,7 +157,7 @@ impl InodeTable {
         bound_inode: Option<INodeNo>,
         pages: CachedPages,
     ) {
-        let slot_inode = Inode::Part { slot: database.slot, part: Part::Database }.number();
+        let slot_inode = Inode::Part { slot: database.slot, part: Part::Main }.number();
         let Some(inode) = bound_inode.or(slot_inode) else { return };
         if let Some(cache) = self.cache_at(database, inode).map(Arc::new) {
             database.storage.set_kernel_cache(cache.clone());
@@ -328,7 +216,7 @@ impl InodeTable {
         self.table.read().len()
     }
 
-    /// Removes a database from the table if it is deleted and closed, and the kernel holds none of its inodes.
+    /// Removes a database from the table if it is deleted and closed, and its count of references is 0.
     fn drop_if_gone(&self, database: &KnownDatabase) {
         // A count of 0 alone does not prove that the database is unused. The count lacks the references that the kernel
         // got while the inode was an ordinary file's, and those that the previous daemon gave out.
@@ -341,69 +229,6 @@ impl InodeTable {
             if let Some(inode) = database.main_inode.get() {
                 self.bindings.remove(*inode, database.slot);
             }
-        }
-    }
-}
-
-/// The databases that began as ordinary files. Each is *bound* to the inode of its file, which programs already have
-/// open, so that SQLite's handles stay valid.
-///
-/// Each binding is also an empty file `INODE-SLOT` in `directory`, from which the next daemon learns it.
-pub(crate) struct Bindings {
-    directory: PathBuf,
-    /// The slot of the database that each inode is bound to.
-    slots: RwLock<HashMap<INodeNo, u64>>,
-}
-
-impl Bindings {
-    pub(crate) fn new(directory: PathBuf) -> Self {
-        Self { directory, slots: RwLock::default() }
-    }
-
-    fn path(&self, inode: INodeNo, slot: u64) -> PathBuf {
-        self.directory.join(format!("{}-{slot}", inode.0))
-    }
-
-    /// Reads the previous daemon's bindings, and returns the inode of each slot.
-    pub(crate) fn load(&self) -> HashMap<u64, INodeNo> {
-        let parse_name = |file: fs::DirEntry| {
-            let name = file.file_name();
-            let (inode, slot) = name.to_str()?.split_once('-')?;
-            Some((INodeNo(inode.parse().ok()?), slot.parse().ok()?))
-        };
-        let mut slots = self.slots.write();
-        if let Ok(files) = fs::read_dir(&self.directory) {
-            slots.extend(files.filter_map(Result::ok).filter_map(parse_name));
-        }
-        slots.iter().map(|(inode, slot)| (*slot, *inode)).collect()
-    }
-
-    /// Removes all bindings, before a new mount starts.
-    pub(crate) fn clear(&self) -> io::Result<()> {
-        if self.directory.exists() {
-            fs::remove_dir_all(&self.directory)?;
-        }
-        fs::create_dir_all(&self.directory)
-    }
-
-    pub(crate) fn slot_of(&self, inode: INodeNo) -> Option<u64> {
-        self.slots.read().get(&inode).copied()
-    }
-
-    pub(crate) fn add(&self, inode: INodeNo, slot: u64) {
-        if let Err(error) = fs::File::create(self.path(inode, slot)) {
-            tracing::warn!(%error, slot, "programs will have to open a database again after a restart");
-        }
-        self.slots.write().insert(inode, slot);
-    }
-
-    /// Removes a binding. Does nothing if the inode is bound to another database by now.
-    pub(crate) fn remove(&self, inode: INodeNo, slot: u64) {
-        let mut slots = self.slots.write();
-        if slots.get(&inode) == Some(&slot) {
-            slots.remove(&inode);
-            // If this fails, `clear` removes the file before the next mount.
-            let _ = fs::remove_file(self.path(inode, slot));
         }
     }
 }

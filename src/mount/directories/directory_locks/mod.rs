@@ -3,20 +3,23 @@
 //! With `flock DIR command` on two machines, both kernels grant the lock, and both commands would write. So before a
 //! process finds a name, takes another lock or changes anything, its node takes the same lock in the cluster:
 //!
-//! 1. The module `routing` asks [`DirectoryLocks::has_needed_locks`]. That looks in `/proc` ([`Descriptors`]) for the locks
-//!    that the process *works under*, which are those that it or one of its ancestors holds.
+//! 1. [`DirectoryLocks::quick_check`] runs before the request. It looks in `/proc` ([`Descriptors`]) for the locks that
+//!    the process *works under*, which are those that it or one of its ancestors holds.
 //! 2. If the node lacks one of them, [`DirectoryLocks::acquire_for`] takes it in the cluster's replicated lock table
 //!    (`files.locks`). If another node keeps the lock for too long, the program's call fails.
-//! 3. The background task [`DirectoryLocks::watch`] releases the lock in the table when the kernel no longer shows it.
+//! 3. A background task [releases](release) the lock in the table when the kernel no longer shows it.
 //!
-//! A lock is a [`Flock`] as the kernel shows it, an [`ObservedLock`] together with the descriptor that it was found on,
-//! and a [`Locker`] as the key in the cluster's table.
+//! Steps 1 and 3 can race: a process may lock the directory again while the task is about to release it. So a request
+//! stores a [`Sighting`] of each lock before it reads the table, and the task leaves a lock with a new sighting alone.
+//! Either the task sees the sighting, or the request finds the lock released, and takes it again.
 //!
 //! The daemon cannot see the locks of processes outside its PID namespace, whose requests have the thread id 0. So
 //! before such a process changes anything, the node locks each directory that any of them has open, until that
 //! directory is closed. Their reads take no lock, and so need no quorum.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod release;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,7 +29,7 @@ use tokio::sync::Notify;
 use super::descriptors::{Descriptors, ObservedLock};
 use super::operations::may_write;
 use litefs_py_base::ports::{ByteRange, LockKind};
-use litefs_py_base::procfs::{Descriptor, Flock};
+use litefs_py_base::procfs::Flock;
 use litefs_py_files::{FileError, FileInstance, Files, Holder, LockRequest, Locker, file_of_inode};
 use litefs_py_fuse::{FileHandle, Operation, Request};
 
@@ -43,20 +46,23 @@ const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a call that is itself a non-blocking lock request. SQLite repeats those until its busy timeout.
 const NONBLOCKING_ACQUIRE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How often the daemon checks whether its locks are still held, because `LOCK_UN` causes no request.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// For how long a [`Sighting`] is kept of a lock that the node does not have. A call may still be acquiring it.
-const SIGHTING_TIME: Duration = Duration::from_mins(1);
-
 /// The range that the kernel gives for the `flock` of a file.
 const WHOLE_FILE: ByteRange = ByteRange { start: 0, end: i64::MAX.cast_unsigned() };
 
-/// Where a lock was last seen, and when a call last relied on it.
+/// On which descriptor a lock was last seen, and when a request last relied on it.
 #[derive(Clone, Copy)]
 struct Sighting {
     lock: ObservedLock,
     relied_on_at: Instant,
+}
+
+/// The result of [`DirectoryLocks::quick_check`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    /// The node has all locks that the request needs.
+    Ready,
+    /// The node lacks a lock, or only a slow search of `/proc` can tell. [`DirectoryLocks::acquire_for`] has to run.
+    MustAcquire,
 }
 
 /// Mirrors the `flock`s that local processes hold on directories into the cluster's lock table.
@@ -66,9 +72,9 @@ pub struct DirectoryLocks {
     /// The minor number of the mount's device.
     minor: u32,
     descriptors: Descriptors,
-    /// The last sighting of each lock. It tells the task that releases locks where to look, and which ones are in use.
+    /// The last sighting of each lock, by its key in the lock table (a [`Locker`]).
     sightings: Mutex<BTreeMap<Locker, Sighting>>,
-    /// Wakes [`Self::watch`] when a lock was taken, or may have ended.
+    /// Wakes the releasing task when a lock was taken, or may have ended.
     changed: Notify,
 }
 
@@ -95,12 +101,12 @@ impl DirectoryLocks {
         }
     }
 
-    /// Returns the identity of a kernel lock in the lock table, or `None` if the lock is not on an entry of this mount.
+    /// Returns the key of a kernel lock in the lock table, or `None` if the lock is on another file system.
     ///
-    /// The table needs one number for the owner. It is twice the pid that took the lock, plus 1 for an exclusive lock.
-    /// That pid is the same for all descriptors that share the lock. A conversion between shared and exclusive changes
+    /// The key needs one number for the owner. It is twice the pid that took the lock, plus 1 for an exclusive lock.
+    /// That pid is the same for all processes that share the lock. A conversion between shared and exclusive changes
     /// the owner, and so releases one lock and takes another, as in flock(2).
-    fn locker_of(&self, flock: Flock) -> Option<Locker> {
+    fn key_of(&self, flock: Flock) -> Option<Locker> {
         if flock.minor != self.minor {
             return None;
         }
@@ -109,18 +115,16 @@ impl DirectoryLocks {
         Some(Locker { file, is_flock: true, owner })
     }
 
-    /// Records that a call relies on this lock. Returns its locker if the node has still to take it in the cluster, and
-    /// `None` if the node has it or it is on another file system.
-    ///
-    /// A lock that the node has taken and then lost, as in a network partition, still counts for `has_lock`, and so is
-    /// not taken again. The changes of its process fail instead.
-    fn note_use_and_find_missing(&self, lock: ObservedLock) -> Option<Locker> {
-        let locker = self.locker_of(lock.flock)?;
-        // The sighting is stored before the table is read. So a concurrent release either sees that a call relies on the
-        // lock, or has already happened, in which case the lock is taken again.
-        self.sightings.lock().insert(locker, Sighting { lock, relied_on_at: Instant::now() });
-        let is_taken = self.files.locks.has_lock(|other, _| *other == locker);
-        if is_taken { None } else { Some(locker) }
+    /// Stores the sighting of a lock that a request relies on. Call it before [`Self::was_acquired`].
+    fn note_use(&self, key: Locker, lock: ObservedLock) {
+        self.sightings.lock().insert(key, Sighting { lock, relied_on_at: Instant::now() });
+    }
+
+    /// Whether the node has taken this lock in the cluster, and has not released it. That stays true if the node has lost
+    /// it since, as in a network partition. So it is not taken again, and the check for lost locks that precedes each
+    /// commit makes the process's changes fail.
+    fn was_acquired(&self, key: Locker) -> bool {
+        self.files.locks.has_lock(|other, _| *other == key)
     }
 
     /// Returns the locks that are assumed for the processes outside the daemon's PID namespace: an exclusive one on each
@@ -132,20 +136,32 @@ impl DirectoryLocks {
         inodes.map(|inode| ObservedLock { flock: flock(inode), pid, descriptor: None }).collect()
     }
 
-    /// Whether the node certainly has all locks of directories that this request needs. This is the quick check: it is
-    /// false whenever the answer needs a slow search of `/proc`. It also marks the locks that it checks as in use.
-    pub fn has_needed_locks(&self, request: &Request<'_>) -> bool {
-        let is_taken = |lock| self.note_use_and_find_missing(lock).is_none();
-        if request.thread == OUTSIDE_NAMESPACE {
+    /// Checks whether the node has the locks that this request needs, as far as earlier searches of `/proc` can tell. It
+    /// also notes that those locks are in use.
+    pub fn quick_check(&self, request: &Request<'_>) -> Readiness {
+        let is_ready = if request.thread == OUTSIDE_NAMESPACE {
             // This warns the operator, once.
             self.files.locks.note_unseen_program();
-            return !may_write(&request.operation)
-                || self.assumed_locks().into_iter().all(is_taken);
+            !may_write(&request.operation) || self.note_use_and_check(self.assumed_locks())
+        } else {
+            let survey = self.descriptors.known_locks(request.thread);
+            // The survey misses the locks of processes whose descriptors were not searched yet, or cannot be read.
+            let is_survey_complete = survey.unscanned.is_empty() && survey.hidden.is_empty();
+            is_survey_complete && self.note_use_and_check(survey.locks)
+        };
+        if is_ready { Readiness::Ready } else { Readiness::MustAcquire }
+    }
+
+    /// Notes the use of each lock on this mount, and returns false at the first one that the node has still to take.
+    fn note_use_and_check(&self, locks: Vec<ObservedLock>) -> bool {
+        for lock in locks {
+            let Some(key) = self.key_of(lock.flock) else { continue };
+            self.note_use(key, lock);
+            if !self.was_acquired(key) {
+                return false;
+            }
         }
-        let survey = self.descriptors.known_locks(request.thread);
-        // It lacks the processes whose descriptors were not searched yet, or cannot be read.
-        let is_survey_complete = survey.unscanned.is_empty() && survey.hidden.is_empty();
-        is_survey_complete && survey.locks.into_iter().all(is_taken)
+        true
     }
 
     /// Takes in the cluster all locks of directories that the caller works under. Fails with ENOLCK if another node does
@@ -158,9 +174,14 @@ impl DirectoryLocks {
         let this = Arc::clone(self);
         let observed = self.files.listing_pool.try_run(move || this.find_all_locks(thread)).await?;
         for lock in observed {
-            let Some(locker) = self.note_use_and_find_missing(lock) else { continue };
+            let Some(key) = self.key_of(lock.flock) else { continue };
+            self.note_use(key, lock);
+            if self.was_acquired(key) {
+                continue;
+            }
             let wanted = LockRequest {
-                locker,
+                locker: key,
+                // `lock.pid` has the directory open now. It may have inherited that from `lock.flock.pid`.
                 holder: Holder::new(DIRECTORY_LOCK_HANDLE, lock.pid),
                 range: WHOLE_FILE,
                 kind: if lock.flock.is_exclusive { LockKind::Exclusive } else { LockKind::Shared },
@@ -173,8 +194,8 @@ impl DirectoryLocks {
                 tokio::time::sleep(timeout).await;
                 libc::EINTR
             };
-            // Wake `watch` before the wait, because this node itself may be in the way with a lock whose process has
-            // released it. Wake it afterwards too, so that it begins to poll the new lock.
+            // Wake the releasing task before the wait, because this node itself may be in the way with a lock that has
+            // ended. Wake it afterwards too, so that it begins to poll the new lock.
             self.changed.notify_one();
             let taken = self.files.locks.lock_directory(wanted, give_up).await;
             self.changed.notify_one();
@@ -195,7 +216,7 @@ impl DirectoryLocks {
             return Ok(self.assumed_locks());
         }
         let may_be_directory = |file| {
-            // `number` tells the open versions of a file apart, which all have the same type.
+            // All open versions of a file have the same type, so any `number` will do.
             match self.files.attributes.mode(FileInstance { file, number: 0 }) {
                 Ok(mode) => mode & libc::S_IFMT == libc::S_IFDIR,
                 Err(_) => true,
@@ -217,67 +238,6 @@ impl DirectoryLocks {
             }
         }
         Ok(survey.locks)
-    }
-
-    /// Runs forever, and releases each lock when the kernel no longer shows it. That includes the locks that the previous
-    /// daemon has taken.
-    pub async fn watch(self: Arc<Self>) {
-        loop {
-            let held =
-                self.files.locks.lockers(|holder| holder.handle == Some(DIRECTORY_LOCK_HANDLE));
-            self.sightings.lock().retain(|locker, sighting| {
-                held.contains(locker) || sighting.relied_on_at.elapsed() < SIGHTING_TIME
-            });
-            if held.is_empty() {
-                self.changed.notified().await;
-                continue;
-            }
-            if let Err(error) = self.release_ended(held).await {
-                tracing::debug!(%error, "the lock of a directory is not released yet");
-            }
-            let _ended_by_time = tokio::time::timeout(POLL_INTERVAL, self.changed.notified()).await;
-        }
-    }
-
-    /// Releases those of the node's locks that no local process holds any more. `candidates` begins as all of them, and
-    /// each check removes those that are still held, with the cheap checks first.
-    async fn release_ended(&self, mut candidates: BTreeSet<Locker>) -> Result<(), FileError> {
-        let check_began = Instant::now();
-        for lock in self.assumed_locks() {
-            if let Some(locker) = self.locker_of(lock.flock) {
-                candidates.remove(&locker);
-            }
-        }
-        candidates.retain(|locker| !self.is_where_it_was_seen(*locker));
-        if candidates.is_empty() {
-            return Ok(());
-        }
-        // Another process may have inherited a lock, so read all locks of the machine from `/proc/locks`.
-        let flocks = self.files.listing_pool.run(Flock::all).await??;
-        for locker in flocks.into_iter().filter_map(|flock| self.locker_of(flock)) {
-            candidates.remove(&locker);
-        }
-        // A process may have locked the directory again during these checks, and a call may already rely on that.
-        let is_unused = |locker: &Locker| {
-            self.sightings
-                .lock()
-                .get(locker)
-                .is_none_or(|sighting| sighting.relied_on_at < check_began)
-        };
-        let has_ended =
-            |locker: &Locker, _: &Holder| candidates.contains(locker) && is_unused(locker);
-        // The release is not made on behalf of any program's thread.
-        let no_thread = 0;
-        self.files.locks.unlock(has_ended, no_thread).await
-    }
-
-    /// Whether the descriptor on which the lock was last seen still holds it.
-    fn is_where_it_was_seen(&self, locker: Locker) -> bool {
-        let sighting = self.sightings.lock().get(&locker).copied();
-        let Some(Sighting { lock, .. }) = sighting else { return false };
-        let Some(number) = lock.descriptor else { return false };
-        let flock = Descriptor::read(lock.pid, number).ok().and_then(|descriptor| descriptor.flock);
-        flock.is_some_and(|flock| self.locker_of(flock) == Some(locker))
     }
 }
 
