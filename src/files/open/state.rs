@@ -70,6 +70,7 @@ pub struct DraftState {
     pub handles: BTreeMap<u64, bool>,
     /// The number of the last FUSE request that appended, so that a resent request does not append twice.
     pub last_append: u64,
+    // RENAME users -> handle_details
     pub users: HandleDetails,
     pub edits: Edits,
     /// The permissions to publish with the content, if a program has changed them. They then equal `entry.permissions`.

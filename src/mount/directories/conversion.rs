@@ -4,7 +4,7 @@
 //! takes. Such programs need an ordinary file after all. So each lock or write on a database's main file is an [`Event`]
 //! for a pure state machine, [`Form::step`]. Its other input is the database's [`Form`], which says two things:
 //!
-//! - Whether SQLite uses the database on this node ([`DatabaseUse`]).
+//! - Whether SQLite uses the database on this node (`database_use`).
 //! - Whether it is an *empty database*: an empty file that SQLite has locked, but not committed to. The other nodes still
 //!   see that file, so it also matters whether their programs use it ([`FileUse`]).
 //!
@@ -23,7 +23,7 @@ use std::time::Duration;
 use super::call::{Answer, Call, Result, errno};
 use super::retries::reroute;
 use crate::nodes::database::KnownDatabase;
-use litefs_py_commit::file_api::life_cycle::{Call as Event, DatabaseUse, FileUse, Form, Step};
+use litefs_py_commit::file_api::life_cycle::{Call as Event, FileUse, Form, Step};
 use litefs_py_files::FileError;
 use litefs_py_fuse::Operation;
 
