@@ -84,9 +84,9 @@ impl SharedState {
         match self.database_and_request(inode, lock) {
             Ok((database, request)) => {
                 if request.is_to_read() && is_sqlite_lock(request.range) {
-                    // `mv` to another file system copies a database and then deletes it, which is refused if the copy lacks a
-                    // commit. So each reader is listed as a possible copier. This lock shows that it is SQLite, and takes it
-                    // off the list.
+                    // `mv` to another file system copies a database and then deletes it, which is refused if the copy
+                    // lacks a commit. So each reader is listed as a possible copier. This lock shows that it is SQLite,
+                    // and takes it off the list.
                     database.copies.take(request.pid);
                 }
                 database.storage.set_lock(request, Box::new(|result| reply_with(result, reply)));

@@ -72,7 +72,8 @@ pub fn decode(bytes: &[u8]) -> Option<DraftState> {
 }
 
 /// The fields of a draft's state, in the order in which they are stored. A field with the name of one in [`DraftState`]
-/// or [`HandleDetails`] is a copy of that. Add a new field at the end, and let [`old_formats::draft`] read the form without it.
+/// or [`HandleDetails`] is a copy of that. Add a new field at the end, and let [`old_formats::draft`] read the form
+/// without it.
 #[derive(Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "it is a stored format")]
 pub struct StoredDraft {

@@ -149,7 +149,8 @@ impl Call<'_> {
             .await
     }
 
-    /// Waits until no program on this node has the database open. Returns false if it stays open, or was deleted or replaced.
+    /// Waits until no program on this node has the database open. Returns false if it stays open, or was deleted or
+    /// replaced.
     ///
     /// The kernel reports a last close a moment after `close` has returned, so the wait lasts up to [`CLOSE_TIMEOUT`]. If
     /// SQLite uses one of the handles, it ends at once.

@@ -65,8 +65,8 @@ impl Call<'_> {
     async fn on_part(&self, database: &KnownDatabase, part: Part) -> Result<Answer> {
         let is_main_file = part == Part::Main;
         if is_main_file && matches!(self.request.operation, Operation::SetLock(_)) {
-            // Each inode has its own page cache, so the kernel must use only one for the main file. A program reads only after
-            // an open or a lock, so those two fail with ESTALE if they come through another inode.
+            // Each inode has its own page cache, so the kernel must use only one for the main file. A program reads
+            // only after an open or a lock, so those two fail with ESTALE if they come through another inode.
             self.require_main_inode(database).await?;
         }
         // An `fcntl` lock, a write or a truncation may show that the program is not SQLite, and needs an ordinary file.

@@ -122,8 +122,8 @@ impl Ownership {
         let ownership = self.of_part(database, part, entry.as_deref());
 
         // The link count is 0 for a file that was removed, or whose database was deleted or replaced. SQLite checks for
-        // that, and the kernel forgets the inode at the last close. Two files count as present although they are not stored:
-        // the generated `-pos`, and `-shm`, which a lookup may find before it is created.
+        // that, and the kernel forgets the inode at the last close. Two files count as present although they are not
+        // stored: the generated `-pos`, and `-shm`, which a lookup may find before it is created.
         let is_present = is_stored || matches!(part, Part::Shm | Part::Position);
         let nlink = u32::from(is_present && inodes.is_current(database));
 
