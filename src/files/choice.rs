@@ -12,12 +12,11 @@
 //!
 //! - **A late draft loses.** A draft that failed to be published, or that waited on a node that was down, loses against
 //!   any version that was made since the draft's first change. Otherwise a node could return, and its old counter or
-//!   its old log lines would replace what the others have acknowledged. A draft that only emptied the file has nothing
-//!   to set aside, and is discarded.
+//!   its old log lines would replace what the others have acknowledged.
 //! - **A change in place never overwrites unread bytes.** A draft that changes a file in place loses if a later version
-//!   has changed one of the same bytes, even to the same value. After a merge, the draft keeps the other node's bytes
-//!   from being overwritten until they were read. Otherwise two nodes could increment a counter in turns, each `fsync`
-//!   would succeed, and half of the changes would be gone.
+//!   has changed one of the same bytes, even to the same value. Otherwise two nodes could increment a counter in turns,
+//!   each `fsync` would succeed, and half of the changes would be gone. For the same reason, [`crate::open`] guards the
+//!   bytes that a merge has brought in, until a program has read them.
 
 /// How the programs have written the draft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +43,7 @@ impl WritePattern {
 
 /// How the file's newest version relates to the one that the draft began with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// RENAME Newest -> NewestOrigin
 pub enum Newest {
     /// The draft began with the newest version.
     Same,
@@ -117,7 +117,8 @@ pub fn choose(facts: PublishFacts) -> Choice {
     let PublishFacts { pattern, newest, trigger, .. } = facts;
     // The first arm that matches decides.
     match pattern {
-        // Another node has written the file after this one emptied it. On one disk, that write would be the result too.
+        // Another node has written the file after this one emptied it. On one disk, that write would be the result too,
+        // and an empty draft has nothing to set aside. Only a call such as `close` says that the file is to stay empty.
         WritePattern::Emptied if newest.has_overtaken() && trigger != Trigger::Call => {
             Choice::Discard
         }
@@ -170,7 +171,8 @@ pub fn choose_in_conflict(facts: PublishFacts, overlap: Overlap) -> Loser {
                 Loser::Newest
             }
         }
-        // Here, equal bytes conflict too: two programs that increment the same old counter write the same number.
+        // Here, equal bytes conflict too: two programs that increment the same old counter write the same number. Only
+        // `InPlace` gets here, because `choose` never merges the other two.
         (WritePattern::InPlace | WritePattern::FailedAppend | WritePattern::SharedMemory, _) => {
             Loser::Draft
         }

@@ -70,10 +70,10 @@ impl ConversionLocks {
         let take = move |tables: &Tables<'_>| {
             let value = find(tables)?;
             if value != FileUse::Unused {
-                return Ok(LockChange { value, granted: None });
+                return Ok(LockChange { value, acquired: None });
             }
             tables.locks().lock(locker_of(file), 0, CONVERSION_LOCK, LockKind::Exclusive)?;
-            Ok(LockChange { value, granted: Some((locker_of(file), Holder::new(0, NO_PROCESS))) })
+            Ok(LockChange { value, acquired: Some((locker_of(file), Holder::new(0, NO_PROCESS))) })
         };
         self.0.change_locks(take).await
     }

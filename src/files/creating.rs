@@ -10,6 +10,7 @@
 //! - [`Creator::make_unnamed`], for `O_TMPFILE`. The file has no name until it is linked ([`crate::links`]).
 //!
 //! After a restart of the daemon, the kernel resends unanswered requests, so both cases first look for their result.
+//! An [`Opener`] describes the process that opens the file, and `thread` is the id of its calling thread.
 //!
 //! # Rules
 //!
@@ -41,8 +42,10 @@ impl Creator {
         Self { context: Arc::clone(context), content: Arc::clone(content) }
     }
 
-    /// Creates a file in an application's directory and opens it for writing, without a commit of its own. Returns
-    /// `None` if that is not possible, and the caller has to [`make`](crate::Names::make) the file.
+    /// Creates a file in an application's directory and opens it for writing, without a commit of its own.
+    ///
+    /// Returns `None` if the caller has to [`make`](crate::Names::make) the file instead: if other nodes may write the
+    /// directory, the request is a resent one, no record is possible now, or the name exists.
     pub async fn create_uncommitted(
         &self,
         (parent, name): (FileId, &[u8]),
@@ -60,7 +63,7 @@ impl Creator {
         if new.request.is_resent {
             return Ok(None);
         }
-        // Make the name as a record. With `Later`, it is not sent by itself, but with the next record or sync.
+        // Make the name as a record, which is not sent by itself, but with the next record or sync.
         let path = join(&self.context.tree.path(parent)?, name);
         let changed_entries = [parent];
         let scope = ChangeScope {
@@ -74,10 +77,10 @@ impl Creator {
             Ok(None) | Err(FileError::Errno(libc::EEXIST)) => return Ok(None),
             Err(error) => return Err(error),
         };
-        // Open the file as its first instance (the kernel's inode for one version). The origin tells the draft that a
-        // name which is missing from the committed tree does not mean a removal.
+        // Open the file as its first instance (the kernel's inode for one version).
         let instance = FileInstance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
+        // The committed tree lacks the name so far, which the draft must not take for a removal of the file.
         draft.state.origin = Origin::NewName;
         draft.state.users.path = path;
         self.context.open_files.insert(draft);
@@ -85,18 +88,19 @@ impl Creator {
         Ok(Some(instance))
     }
 
-    /// Marks the new draft as changed, by truncating the empty file. From then on, a close, a sync and the periodic
-    /// writeback all publish it, and with it the name. If the truncation fails, the name is committed now. If that
-    /// fails too, the handle is closed again.
+    /// Makes sure that a quorum gets the name, even if the program writes nothing. A changed draft takes the name along
+    /// at a close, a sync or the periodic writeback. Otherwise the name is committed now, or the handle is closed again.
     async fn ensure_name_gets_committed(
         &self,
         instance: FileInstance,
         handle: u64,
         thread: u32,
     ) -> Result<()> {
+        // Truncating the empty file only marks the draft as changed. Like any write, it can be refused.
         if self.content.truncate(instance, 0, thread).await.is_ok() {
             return Ok(());
         }
+        // The next daemon needs the draft in order to go on with the handle.
         self.context.open_files.get(instance)?.draft.lock().save_best_effort();
         let committed = self.context.committer.wait_for_all().await;
         if committed.is_err() {

@@ -2,12 +2,12 @@
 //!
 //! Directories and ordinary files are rows (*entries*) of an internal database, the *tree*. The pages of a program's
 //! database, such as `shop/app.db`, are replicated separately. But its mode, owner, times and inode number come from an
-//! entry with the same path. That is the entry *beneath* the database: a regular file that programs do not see, because
-//! the database hides it.
+//! entry with the same path, its *main entry*. That is a regular file which programs do not see, because the database
+//! hides it. A deleted database may leave it behind as a *tombstone*. The lookups here return tombstones too.
 //!
 //! A database that was imported or restored, and not created on the mount, may lack that entry and its directories.
 //! This module finds them, and makes those that are missing. Each `queue.submit_and_fetch` commits one change of the
-//! tree. A deleted database may leave its entry behind as a *tombstone*, which counts as absent.
+//! tree. It also lets a lookup wait until a new database has its content, so that the name does not show as empty.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +19,13 @@ use super::error::Result;
 use super::queue::ChangeKind;
 use super::tables::{Entry, ExpectedKind, FileId, Permissions, Tables};
 use litefs_py_base::DatabaseName;
+use litefs_py_commit::Database;
 
 /// How long a lookup waits until a new database has its content.
 const FIRST_COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the tree's regular file whose path is that of the database plus `suffix`, such as `"-wal"`.
+/// Returns the tree's regular file whose path is that of the database plus `suffix`. The tree has one with a suffix such
+/// as `"-wal"` if SQLite's files were copied to the mount as ordinary files.
 pub fn file_of_database(
     tables: &Tables<'_>,
     name: &DatabaseName,
@@ -32,12 +34,12 @@ pub fn file_of_database(
     tables.entries().file_at(format!("{name}{suffix}").as_bytes())
 }
 
-/// Returns the entry beneath a database, if it has one.
+/// Returns the main entry of a database, if it has one.
 pub fn find_main_entry(tables: &Tables<'_>, database: &DatabaseName) -> Result<Option<Entry>> {
     file_of_database(tables, database, "")
 }
 
-/// Returns the entry beneath a database. If the database was imported, or is older than the tree, this makes the entry
+/// Returns the main entry of a database. If the database was imported, or is older than the tree, this makes the entry
 /// and its directories, with the permissions `defaults`.
 pub fn find_or_create_main_entry(
     defaults: Permissions,
@@ -51,6 +53,12 @@ pub fn find_or_create_main_entry(
     let directory =
         tables.entries().make_directories(directory.as_bytes(), defaults.for_directory())?;
     tables.entries().insert(directory, name.as_bytes(), defaults, b"")
+}
+
+/// Whether the Raft log has a transaction of the database that this node does not show yet.
+pub fn has_unapplied_commits(database: &Database) -> bool {
+    let up_to_any_log_index = u64::MAX;
+    !database.state().is_visible(up_to_any_log_index)
 }
 
 /// Maintains the entries and directories of the databases, including those that no program has created on the mount.
@@ -72,11 +80,10 @@ impl DatabaseEntries {
         let databases = &self.context.tree.databases;
         let has_queued_first_commit = databases.find(name).is_some_and(|database| {
             // A database gets its incarnation (the id of this life of its name) when its first transaction is applied.
-            // If it has none, and has not applied the whole Raft log, that transaction is in its queue.
-            let last_log_index = u64::MAX;
-            database.state().incarnation().is_none() && !database.state().is_visible(last_log_index)
+            database.state().incarnation().is_none() && has_unapplied_commits(&database)
         });
         if has_queued_first_commit {
+            // Wait until readers see the first transaction, or the timeout has passed.
             let first_txid = 1;
             databases
                 .visibility()

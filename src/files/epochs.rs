@@ -3,13 +3,13 @@
 //! Only the node with the application's *grant* may run it and write its directory. Each new grant has a higher
 //! number, its *epoch*. The node's supervision of applications calls this module at three points:
 //!
-//! 1. Before a node gives a grant up, [`Epochs::publish_directory`] commits the *drafts* in the directory, which are
-//!    the writes that only this node has so far.
+//! 1. Before a node gives a grant up, [`Epochs::publish_directory`] commits all that only this node has there. That is
+//!    mainly the *drafts*, the writes to open files. To *publish* a draft commits it as the file's next *version*.
 //! 2. Before a node gets a grant, [`Epochs::fence_directory`] *fences* the drafts that an earlier run has left on it:
-//!    they go to `lost+found`, and their handles never write again.
+//!    they go to `lost+found`, and their handles never write again. [`Epochs::fence`] does that for a single file.
 //! 3. With the new grant, [`Epochs::begin_epoch`] frees the file locks of the earlier run, which are rows of the
-//!    *tree*, the replicated SQLite database of all ordinary files. It also fences the open files whose version was
-//!    lost with that run ([`Epochs::fence_lost_versions`]). [`Epochs::fence`] fences a single file on request.
+//!    *tree*, the replicated SQLite database of all ordinary files. It also fences the open files whose version never
+//!    reached a quorum in that run ([`Epochs::fence_lost_versions`]).
 //!
 //! [`Epochs`] also publishes drafts for the *output gate*, which holds back an application's answers to its clients
 //! until a quorum has the writes before them.
@@ -32,8 +32,8 @@ use super::tree::VERDICT_TIMEOUT;
 use litefs_py_base::applications::is_within;
 use litefs_py_commit::DraftSource;
 
-/// Stands for the calling thread when the node publishes a draft as a `close` would, but no program has asked for it.
-const NO_THREAD: u32 = 0;
+/// A draft is published as for a `close`, but no program has asked for it, so the call has no thread id.
+const AS_IF_CLOSED: Cause = Cause::Call(0);
 
 /// Whether any name of the file lies in or below `directory`.
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
@@ -104,20 +104,19 @@ impl Epochs {
         Ok(drafts)
     }
 
-    /// Commits all that the application has left behind on this node, before the node releases the grant. A draft that
-    /// fails goes to `lost+found` later.
+    /// Commits all that the application has left behind on this node, before the node releases the grant.
     pub async fn publish_directory(&self, directory: &str) -> Result<()> {
         let drafts = self.drafts_in(directory)?;
-        join_all(drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(NO_THREAD))))
-            .await;
-        // Wait for the application's SQLite commits that have returned before a quorum had them (write-behind).
+        // 1. The drafts. One that fails goes to `lost+found` later, so the results do not matter here.
+        join_all(drafts.iter().map(|open| self.publisher.publish(open, AS_IF_CLOSED))).await;
+        // 2. The application's SQLite commits that have returned before a quorum had them (write-behind).
         self.context
             .tree
             .databases
             .cluster()
             .commit_pending(directory.as_bytes(), VERDICT_TIMEOUT)
             .await?;
-        // Wait for the changes of names and files that were acknowledged before a quorum had them.
+        // 3. The changes of names and files that have returned before a quorum had them.
         self.context.committer.wait_for_all().await
     }
 
@@ -174,8 +173,8 @@ impl DraftSource for Epochs {
         let pool = self.gate_pool.clone();
         let publish = move || {
             let Ok(drafts) = self.drafts_in(&directory) else { return false };
-            // If an earlier attempt has failed for any draft, give up without trying. That draft is left to the
-            // periodic writeback, which retries at a pace that suits its size.
+            // A draft is *overdue* if an attempt to publish it has failed. It is left to the periodic writeback, which
+            // retries at a pace that suits its size, and this call gives up without trying.
             let has_failed = |open: &Arc<OpenFile>| {
                 let state = &open.draft.lock().state;
                 state.is_unpublished() && state.stage.is_overdue()
@@ -183,8 +182,7 @@ impl DraftSource for Epochs {
             if drafts.iter().any(has_failed) {
                 return false;
             }
-            let attempts =
-                drafts.iter().map(|open| self.publisher.publish(open, Cause::Call(NO_THREAD)));
+            let attempts = drafts.iter().map(|open| self.publisher.publish(open, AS_IF_CLOSED));
             block_on(join_all(attempts)).iter().all(Result::is_ok)
         };
         Box::pin(async move { pool.run(publish).await.unwrap_or(false) })

@@ -43,6 +43,8 @@ impl FileError {
         Self::Refused { errno, why: why.into() }
     }
 
+    /// The error for work that this node cannot do for now, usually because it is stopping.
+    // RENAME stopping -> unavailable
     pub(super) fn stopping() -> Self {
         TransferError::Unavailable("the node is stopping".to_owned()).into()
     }

@@ -2,21 +2,26 @@
 //!
 //! Directories and ordinary files are entries of the *tree*, an internal SQLite database. The databases of programs are
 //! replicated separately, and each *hides* the tree's entry of the same path. It also hides its *companions*, the names
-//! with the suffixes `-journal`, `-wal` and `-shm`, which the daemon serves itself. The virtual file `-pos` is found
-//! like a companion, but gives way to an ordinary file. A deleted database may leave its entry behind, marked as a
-//! *tombstone*, which counts as absent.
+//! with the suffixes `-journal`, `-wal` and `-shm`, which the daemon serves itself. The virtual file `-pos` is reported
+//! as [`Found::Companion`] too, but hides nothing: it gives way to an ordinary file. A deleted database may leave its
+//! entry behind, marked as a *tombstone*, which counts as absent.
 //!
-//! The calls that look up, make, remove or rename a name use [`find_at`] or [`find_to_change`]. The methods of [`Tree`]
-//! below tell which paths belong to databases. All of them use [`Tree::database_at`], which has one side effect: it
-//! discards a database without any commit if another node has meanwhile used the name for an ordinary file.
+//! A database begins as an ordinary file, which a node *converts* when SQLite uses it. Other nodes may use that file
+//! until the database's first commit, so any lookup here may end in [`Tree::discard_if_superseded`].
+//!
+//! The calls that look up, make, remove or rename a name use [`find_at`] or [`find_to_change`], and [`remove_entry`]
+//! removes what they have found. The methods of [`Tree`] below tell which paths belong to databases.
 
 use super::error::Result;
 use super::tables::{Action, Entry, ExpectedKind, FileId, Name, Tables, join};
 use super::tree::Tree;
 use litefs_py_base::DatabaseName;
-use litefs_py_commit::IgnoredPrograms;
 use litefs_py_commit::file_api::DatabaseFiles;
+use litefs_py_commit::{Database, IgnoredPrograms};
 use litefs_py_logic::life_cycle::CONVERSION_LOCK;
+
+/// The suffixes of the files that SQLite keeps beside a database.
+pub const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
 
 /// The mount shows a database's position (its transaction number and checksum) in a file with this suffix, unless an
 /// ordinary file has that name.
@@ -40,7 +45,7 @@ pub fn find_at(
 ) -> Result<Found> {
     let live_entry = || read_entry().map(|entry| entry.filter(|entry| !entry.is_tombstone()));
     Ok(match find_database(tree, path)? {
-        // An ordinary file wins over a database's `-pos` file, but not over its other companions.
+        // An ordinary file wins over a database's `-pos` file. If the tree cannot be read, the `-pos` file is served.
         Some(found @ Found::Companion(_, POS_SUFFIX)) => {
             live_entry().ok().flatten().map_or(found, Found::Entry)
         }
@@ -89,7 +94,7 @@ pub fn find_to_change(
                     remove_entry(tables, &tombstone, ExpectedKind::File)?;
                     Ok(Found::Nothing)
                 }
-                // `find_in` takes a `-pos` name for the database's if it cannot read the tree.
+                // This is an ordinary file with a `-pos` name, which `find_at` has missed because its read failed.
                 Some(file) => Ok(Found::Entry(file)),
                 None => Ok(Found::Nothing),
             }
@@ -112,9 +117,6 @@ pub fn remove_entry(tables: &Tables<'_>, entry: &Entry, expected: ExpectedKind) 
         last_of: file_if_last_link(entry),
     })
 }
-
-/// The suffixes of the files that SQLite keeps beside a database.
-pub const COMPANIONS: [&str; 3] = ["-journal", "-wal", "-shm"];
 
 /// Whether the tree's file at the `path` of a new database has been used as an ordinary file. Until the database's
 /// first commit, the other nodes see an empty file there, and may have written it, linked it, or put a companion beside
@@ -151,11 +153,7 @@ impl Tree {
         Ok(tables.locks().locked_ranges(main)?.contains(&CONVERSION_LOCK))
     }
 
-    /// Returns the database at this path, if there is one.
-    ///
-    /// It can also discard a database. One that a program has created and never committed to exists only on this node,
-    /// and the other nodes see an empty ordinary file. If they have used or removed that file, and no program here has
-    /// the database open, the file wins: the database is discarded, and the result is `None`.
+    /// Returns the database at this path, if there is one and it is not [superseded](Self::discard_if_superseded).
     pub fn database_at(&self, path: &[u8]) -> Result<Option<DatabaseName>> {
         let name = str::from_utf8(path).ok().and_then(|path| DatabaseName::from_path(path).ok());
         let Some(database) =
@@ -163,23 +161,31 @@ impl Tree {
         else {
             return Ok(None);
         };
+        if self.discard_if_superseded(&database, path)? {
+            return Ok(None);
+        }
+        Ok(Some(database.name.clone()))
+    }
+
+    /// Discards a database whose name the other nodes have used for an ordinary file. Returns whether it did.
+    ///
+    /// A database that was never committed to exists only on this node, and the others see an empty ordinary file. If
+    /// they have used or removed that file, and no program here has the database open, the file wins.
+    fn discard_if_superseded(&self, database: &Database, path: &[u8]) -> Result<bool> {
         let is_file_used_or_removed = |tables: &Tables<'_>| {
             Ok(was_used_as_ordinary_file(tables, path)?
                 || tables.entries().file_at(path)?.is_none_or(|entry| entry.is_tombstone()))
         };
         // A database gets its incarnation with its first commit.
         let is_uncommitted = database.state().incarnation().is_none();
-        if is_uncommitted && !database.has_open_handles() && self.read(is_file_used_or_removed)? {
-            // This fails if a program has opened the database meanwhile. `Nobody` means that any open handle counts.
-            let is_discarded = self
+        let is_superseded =
+            is_uncommitted && !database.has_open_handles() && self.read(is_file_used_or_removed)?;
+        // This fails if a program has opened the database meanwhile. `Nobody` means that any open handle counts.
+        Ok(is_superseded
+            && self
                 .databases
                 .ordinary_files()
-                .discard_empty(&database.name, IgnoredPrograms::Nobody);
-            if is_discarded {
-                return Ok(None);
-            }
-        }
-        Ok(Some(database.name.clone()))
+                .discard_empty(&database.name, IgnoredPrograms::Nobody))
     }
 
     /// Whether the entry is a tombstone whose database is gone, so that it must not show as an empty file.

@@ -59,12 +59,14 @@ impl Tree {
     }
 
     /// Fails with EROFS if `path` lies in the directory of an application that this node may not write.
+    // RENAME check_grant -> check_path_writable
     pub fn check_grant(&self, path: &[u8]) -> Result<()> {
         self.check_may_write(|| Ok(path), Reach::Entry)
     }
 
-    /// Like [`Self::check_grant`], for a change of an entry. The change shows under each of the entry's names, so all
-    /// of them are checked. An entry that has lost its last name belongs to no application.
+    /// Like [`Self::check_path_writable`], for a change of an entry. The change shows under each of the entry's names,
+    /// so all of them are checked. An entry that has lost its last name belongs to no application.
+    // RENAME check_grant_of_entry -> check_entry_writable
     pub fn check_grant_of_entry(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
         let cluster = self.databases.cluster();
         // A file can have thousands of names, which need not be read if this node may write all applications'
@@ -80,7 +82,8 @@ impl Tree {
         tables.entries().paths(&entry)?.iter().try_for_each(|path| self.check_grant(path))
     }
 
-    /// Like [`Self::check_grant`], for a name that is made, removed or renamed.
+    /// Like [`Self::check_path_writable`], for a name that is made, removed or renamed.
+    // RENAME check_grant_of_name -> check_name_writable
     pub fn check_grant_of_name(
         &self,
         tables: &Tables<'_>,
@@ -101,10 +104,14 @@ impl Tree {
         self.databases.cluster().sole_writer_epoch(path)
     }
 
+    pub fn is_sole_writer_at(&self, path: &[u8]) -> bool {
+        self.own_epoch(path).is_some()
+    }
+
     /// Whether this node is the sole writer of this file, or of the entries in this directory.
     pub fn is_sole_writer(&self, id: FileId) -> bool {
         !self.databases.cluster().applications().is_empty()
-            && self.path(id).is_ok_and(|path| self.own_epoch(&path).is_some())
+            && self.path(id).is_ok_and(|path| self.is_sole_writer_at(&path))
     }
 }
 

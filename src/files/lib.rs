@@ -71,6 +71,7 @@ mod tree;
 mod tree_copy;
 mod unpack;
 mod upkeep;
+mod upload;
 mod waiting;
 mod writeback;
 mod xattrs;

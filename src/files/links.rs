@@ -20,10 +20,18 @@ use super::open::{OpenFile, SentParts};
 use super::publish::{Cause, Publisher};
 use super::queue::ChangeKind;
 use super::records::ChangeScope;
-use super::tables::{Action, Entry, FileId, Name, Tables, join};
+use super::tables::{Action, Entry, FileId, Name, PieceId, Tables, join};
 
 /// How often the upload for a first name is started again.
 const UPLOAD_RETRIES_MAX: u32 = 3;
+
+/// The committed version of a file that has just got its first name.
+struct NamedFile {
+    entry: Entry,
+    /// The id of each *piece* (64 KiB) of the content.
+    pieces: Vec<PieceId>,
+    path: Vec<u8>,
+}
 
 /// Gives files further names.
 pub struct Links {
@@ -49,6 +57,7 @@ impl Links {
         if let Ok(open) = self.context.open_files.get(instance) {
             let is_tmpfile = open.draft.lock().state.is_unnamed();
             if is_tmpfile {
+                // This needs no `request`: a repeated attempt recognizes the file by its id (`insert_once`).
                 return self.give_first_name(&open, parent, name).await;
             }
         }
@@ -82,8 +91,8 @@ impl Links {
                 _ => Err(Errno(libc::EEXIST)),
             }
         };
-        // The recorder runs `link` on the newest tree. It replicates the change as a short description where that is
-        // possible, and otherwise as a transaction through the commit queue.
+        // The recorder runs `link` on the newest tree. In the directory of an application that runs here, it replicates
+        // only the `Action`, and elsewhere it commits a transaction.
         self.context
             .recorder
             .change(ChangeScope::new(&[parent, instance.file], ChangeKind::NewName), link)
@@ -114,24 +123,8 @@ impl Links {
         // deleted before the draft refers to it, at the end of this function.
         let _hold = self.context.tree.holds.take();
         let mut retries = 0;
-        let (entry, pieces, path) = loop {
-            let upload = self.context.sender.upload_rest(open).await?;
-            let unnamed = unnamed.clone();
-            let name = name.to_vec();
-            let kind = ChangeKind::Content(upload.unstored_bytes());
-            let tree = Arc::clone(&self.context.tree);
-            let insert = move |tables: &Tables<'_>| {
-                let at_name = find_to_change(&tree, tables, parent, &name)?;
-                let mut entry = insert_once(tables, at_name, &unnamed, (parent, &name))?;
-                // This stores the rest of the content, and returns the id of each piece (64 KiB) of the file.
-                let pieces = upload.store(tables)?;
-                entry.mtime_ns = unnamed.mtime_ns;
-                // The stamp says which draft has made a version.
-                entry.stamp = unnamed.stamp;
-                tables.contents().set(&mut entry, &pieces, unnamed.size)?;
-                Ok((entry, pieces, tables.entries().path(unnamed.id)?))
-            };
-            match self.context.queue.submit_and_await_verdict(kind, insert).await {
+        let NamedFile { entry, pieces, path } = loop {
+            match self.upload_and_commit(open, &unnamed, (parent, name)).await {
                 Err(FileError::PieceGone | FileError::VotersChanged)
                     if retries < UPLOAD_RETRIES_MAX =>
                 {
@@ -147,6 +140,32 @@ impl Links {
         draft.state.users.path = path;
         draft.rebase(entry.clone(), pieces);
         Ok(entry)
+    }
+
+    /// Makes one attempt of [`Self::give_first_name`]. Uploaded content can be stored only by a transaction, so this
+    /// uses the commit queue and not the recorder.
+    async fn upload_and_commit(
+        &self,
+        open: &Arc<OpenFile>,
+        unnamed: &Entry,
+        (parent, name): (FileId, &[u8]),
+    ) -> Result<NamedFile> {
+        // The upload leaves the last few pieces for the transaction to store.
+        let upload = self.context.sender.upload_rest(open).await?;
+        let (unnamed, name) = (unnamed.clone(), name.to_vec());
+        let kind = ChangeKind::Content(upload.unstored_bytes());
+        let tree = Arc::clone(&self.context.tree);
+        let insert = move |tables: &Tables<'_>| {
+            let at_name = find_to_change(&tree, tables, parent, &name)?;
+            let mut entry = insert_once(tables, at_name, &unnamed, (parent, &name))?;
+            let pieces = upload.store(tables)?;
+            entry.mtime_ns = unnamed.mtime_ns;
+            // As with any published draft, the stamp lets the draft recognize this version as its own.
+            entry.stamp = unnamed.stamp;
+            tables.contents().set(&mut entry, &pieces, unnamed.size)?;
+            Ok(NamedFile { entry, pieces, path: tables.entries().path(unnamed.id)? })
+        };
+        self.context.queue.submit_and_await_verdict(kind, insert).await
     }
 }
 

@@ -48,6 +48,7 @@ impl Tree {
     }
 
     /// Returns the entry with this id, if it still has a name.
+    // RENAME named -> get_unless_removed
     pub fn named(&self, id: FileId) -> Result<Option<Entry>> {
         Ok(self.entry(id)?.filter(|entry| !entry.is_removed()))
     }

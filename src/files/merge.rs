@@ -3,16 +3,15 @@
 //! A *draft* is what programs on this node have written to a file since they opened its *base* version. A version is a
 //! list of *pieces* of 64 KiB, each identified by a [`PieceId`]. The id [`HOLE`] stands for zeros.
 //!
-//! [`crate::publish`] calls [`Difference::merge`] in the transaction that *publishes* (commits) the draft. It copies
+//! [`crate::publish`] calls [`DraftChanges::merge`] in the transaction that *publishes* (commits) the draft. It copies
 //! the bytes that the draft has written ("ours") onto the newest version ("theirs"). So ours always win in the result.
 //! It also reports whether theirs differ from the base in those same bytes, and the caller decides what to do about
-//! such a conflict. [`Difference`] says which bytes the draft has written, and [`Upload`] provides their values.
+//! such a conflict. [`DraftChanges`] says which bytes the draft has written, and [`Upload`] provides their values.
 //!
 //! # Rules
 //!
-//! - **Only changed bytes are published.** A writer opens the newest version, and only the bytes that it changed are
-//!   published onto a later one. Otherwise, if two nodes write different parts of a file, the second close would undo
-//!   the first.
+//! - **Only changed bytes are published.** Only the bytes in which a writer has changed its base are put onto a later
+//!   version. Otherwise, if two nodes write different parts of a file, the second close would undo the first.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,66 +19,13 @@ use std::sync::Arc;
 
 use super::choice::Overlap;
 use super::error::{FileError, Result};
-use super::open::LOCAL;
 use super::tables::{HOLE, PIECE_BYTES, Piece, PieceId, Tables};
-
-/// The content of a draft, of which all but the last few pieces were sent to the cluster ahead of the commit.
-pub struct Upload {
-    /// The id of each piece, or [`LOCAL`] if only this node has the piece so far.
-    pub pieces: Vec<PieceId>,
-    /// The content of those local pieces, by their index. The committing transaction stores the ones that it needs.
-    pub unstored: BTreeMap<usize, Piece>,
-    /// Large content is sent to a quorum of the Raft voters as *blocks*, outside the log. This identifies the
-    /// set of voters at that time. It is `None` if no block was sent.
-    pub voter_set_id: Option<i64>,
-}
-
-impl Upload {
-    /// Fails if the voters have changed since the blocks were sent, because a quorum of the new ones may lack them.
-    fn check_voters(&self, tables: &Tables<'_>) -> Result<()> {
-        self.voter_set_id.map_or(Ok(()), |number| tables.voters().check(number))
-    }
-
-    /// Returns the size of the pieces that the committing transaction has to store.
-    pub fn unstored_bytes(&self) -> u64 {
-        self.unstored.values().map(|piece| piece.bytes().len() as u64).sum()
-    }
-
-    /// Returns the id of a piece that is not local. A piece beyond the end is a hole.
-    fn stored_id(&self, index: usize) -> PieceId {
-        self.pieces.get(index).copied().filter(|id| *id != LOCAL).unwrap_or(HOLE)
-    }
-
-    /// Returns the id of one piece, and first stores the piece if it is local.
-    fn store_piece(&self, tables: &Tables<'_>, index: usize) -> Result<PieceId> {
-        match self.unstored.get(&index) {
-            Some(piece) => tables.pieces().store_uploaded(piece),
-            None => Ok(self.stored_id(index)),
-        }
-    }
-
-    /// Stores all local pieces, and returns the ids of the whole content.
-    pub fn store(&self, tables: &Tables<'_>) -> Result<Vec<PieceId>> {
-        self.check_voters(tables)?;
-        (0..self.pieces.len()).map(|index| self.store_piece(tables, index)).collect()
-    }
-
-    /// Returns the bytes of one piece, padded with zeros to the full size.
-    fn read_piece(&self, tables: &Tables<'_>, index: usize) -> Result<Vec<u8>> {
-        match self.unstored.get(&index) {
-            Some(piece) => Ok(padded(piece.bytes().to_vec())),
-            None => tables.pieces().read(self.stored_id(index)).map(padded),
-        }
-    }
-}
-
-fn padded(mut piece: Vec<u8>) -> Vec<u8> {
-    piece.resize(PIECE_BYTES as usize, 0);
-    piece
-}
+pub use super::upload::Upload;
+use super::upload::padded;
 
 /// How a draft differs from the version that it began with.
 #[derive(Clone, Default)]
+// RENAME Difference -> DraftChanges
 pub struct Difference {
     /// The pieces of that version. `None` means that they were forgotten in a restart of the daemon.
     pub base: Option<Vec<PieceId>>,
@@ -105,7 +51,6 @@ pub struct Merged {
 }
 
 /// How one piece that the draft has changed is merged.
-#[derive(PartialEq, Eq)]
 enum PieceCase {
     /// Theirs still equals the base, so ours is used as it is, and there is no conflict.
     TheirsUnchanged,
@@ -130,17 +75,23 @@ impl Difference {
         // Begin with their pieces, and replace each one that the draft has changed.
         let mut merged = Merged { pieces: theirs.to_vec(), size, overlap: Overlap::None };
         merged.pieces.resize(size.div_ceil(PIECE_BYTES) as usize, HOLE);
-        for (index, ranges) in self.changed_ranges_by_piece(size.max(their_size)) {
+        let longer_size = size.max(their_size);
+        for (index, ranges) in self.changed_ranges_by_piece(longer_size) {
             let their_id = id_at(theirs, index);
-            let case = self.classify(index, &ranges, their_id, their_size);
-            let mixed_bytes = match case {
+            // These are the bytes of the merged piece, unless it is simply ours.
+            let mixed_bytes = match self.classify(index, &ranges, their_id, their_size) {
                 PieceCase::TheirsUnchanged => None,
                 // Comparing the bytes could only find a conflict, and one is known already.
                 PieceCase::AllOverwritten if merged.overlap == Overlap::Different => None,
-                PieceCase::AllOverwritten | PieceCase::Mixed => {
+                PieceCase::AllOverwritten => {
+                    let (_, overlap) = self.overlay(tables, upload, index, ranges, their_id)?;
+                    merged.overlap = merged.overlap.max(overlap);
+                    None
+                }
+                PieceCase::Mixed => {
                     let (bytes, overlap) = self.overlay(tables, upload, index, ranges, their_id)?;
                     merged.overlap = merged.overlap.max(overlap);
-                    (case == PieceCase::Mixed).then_some(bytes)
+                    Some(bytes)
                 }
             };
             // A piece that the draft has truncated away matters only for finding a conflict.
@@ -233,16 +184,19 @@ impl Difference {
         Ok(padded(base))
     }
 
-    /// Returns the ranges that the draft has changed, by the index of their piece and relative to its start. A
-    /// truncation counts as a change of everything from `truncated_to` up to the end of the piece in which `end` lies.
-    fn changed_ranges_by_piece(&self, end: u64) -> BTreeMap<usize, Vec<Range<usize>>> {
-        let after_cut = self.truncated_to.map(|cut| cut..end.next_multiple_of(PIECE_BYTES));
-        let before_cut =
-            |range: &Range<u64>| range.start..range.end.min(self.truncated_to.unwrap_or(u64::MAX));
+    /// Returns the ranges of the file that the draft has changed. A truncation counts as a change of everything from
+    /// there to the end of the last piece of the longer version, which has `longer_size` bytes.
+    fn changed_ranges(&self, longer_size: u64) -> impl Iterator<Item = Range<u64>> {
+        let after_cut = self.truncated_to.map(|cut| cut..longer_size.next_multiple_of(PIECE_BYTES));
+        let cut = self.truncated_to.unwrap_or(u64::MAX);
+        let before_cut = self.written.iter().map(move |range| range.start..range.end.min(cut));
+        before_cut.chain(after_cut).filter(|range| !range.is_empty())
+    }
+
+    /// Returns the [`Self::changed_ranges`] by the index of their piece, and relative to its start.
+    fn changed_ranges_by_piece(&self, longer_size: u64) -> BTreeMap<usize, Vec<Range<usize>>> {
         let mut pieces = BTreeMap::<_, Vec<_>>::new();
-        for range in
-            self.written.iter().map(before_cut).chain(after_cut).filter(|range| !range.is_empty())
-        {
+        for range in self.changed_ranges(longer_size) {
             for index in range.start / PIECE_BYTES..range.end.div_ceil(PIECE_BYTES) {
                 let within = |offset: u64| {
                     offset.saturating_sub(index * PIECE_BYTES).min(PIECE_BYTES) as usize
@@ -280,6 +234,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::open::LOCAL;
 
     /// A program cuts the file, perhaps, and then writes one range.
     type Edit = (Option<usize>, usize, usize);

@@ -20,6 +20,8 @@
 //! | Changed, but its file was removed | Cannot look it up | It is removed |
 //! | *Fenced*: it must never be published, as after the loss of a file lock | Get another instance | It stays until its writes are in `lost+found` |
 //!
+//! The table also remembers which instances a program may be using as shared memory ([`crate::shared_memory`]).
+//!
 //! # Rules
 //!
 //! - **Each open version has its own inode.** Otherwise two readers of different versions would share one page cache in
@@ -57,8 +59,8 @@ pub struct OpenFiles {
     /// For each closed instance, the version whose pages the kernel may still have cached in that inode. The pages may
     /// be kept only if the instance is opened again with the same version.
     cached_versions: Mutex<BTreeMap<FileInstance, i64>>,
-    /// The instances that may be [suspected of use as shared memory](Self::sharing_suspects), so that a write need not
-    /// check all open files. It is locked before `all`.
+    /// The instances whose [`Sharing`] may be other than `NotJoined`, so that a write need not check all open files. It
+    /// is locked before `all`.
     sharing_candidates: Mutex<BTreeSet<FileInstance>>,
 }
 
@@ -72,8 +74,8 @@ impl OpenFiles {
             for draft in &mut drafts {
                 draft.state.forget_handles();
                 // The programs never finished these writes, and a power loss may have dropped some, so they are not
-                // published. The exception is an overdue draft: an attempt to publish it has failed, after which it was
-                // synced to the disk.
+                // published. The exception is an *overdue* draft, whose publication was due and has failed. It was
+                // synced to the disk then, so it is complete.
                 if !draft.state.stage.is_overdue() {
                     draft.state.stage = draft.state.stage.fenced();
                 }
@@ -105,8 +107,8 @@ impl OpenFiles {
         self.all.lock().range(instances).map(|(_, open)| Arc::clone(open)).collect()
     }
 
-    /// Returns the open files that a local program may be trying to use as shared memory with a program on another
-    /// node, which cannot work ([`crate::shared_memory`]). It also drops the candidates that are closed or cleared.
+    /// Returns the open files in which a local program has *joined* one on another node, by taking the same shared lock,
+    /// and so may rely on shared memory. It also drops the other instances from `sharing_candidates`.
     pub(crate) fn sharing_suspects(&self) -> Vec<Arc<OpenFile>> {
         let mut candidates = self.sharing_candidates.lock();
         let suspects: Vec<_> = candidates
@@ -195,6 +197,7 @@ impl OpenFiles {
         Draft::new(&self.directory, instance, entry, Vec::new())
     }
 
+    /// Adds the instance of a new file. No open instance can have its id yet.
     pub(crate) fn insert(&self, draft: Draft) {
         self.all.lock().insert(draft.instance(), Arc::new(OpenFile::new(draft)));
     }

@@ -6,12 +6,13 @@
 //! another node has committed first.
 //!
 //! A transaction can time out before its *verdict*, the Raft log's decision to commit or refuse it. It is then
-//! *undecided*. There are three ways to queue a change, each of which adds to the one before:
+//! *undecided*. There are three ways to queue a change:
 //!
 //! - [`CommitQueue::submit`] reports an undecided transaction as an error. That suits the daemon's own work, which
 //!   tries again later.
-//! - [`CommitQueue::submit_and_fetch`] also fetches content from other nodes, if the closure needs it.
-//! - [`CommitQueue::submit_and_await_verdict`] also waits for the verdict, because a program needs a definite answer.
+//! - [`CommitQueue::submit_and_fetch`] does the same, but fetches content from other nodes if the closure needs it.
+//! - [`CommitQueue::submit_and_await_verdict`] fetches too, and serves programs, which need a definite answer. It first
+//!   confirms a quorum, waits for the verdict, and tries once more after a refusal.
 //!
 //! # Rules
 //!
@@ -79,7 +80,7 @@ impl ChangeKind {
 }
 
 /// A queued closure with the channel to its caller, without the type of its result.
-trait QueuedWork: Send {
+trait ErasedWork: Send {
     /// Runs the closure, keeps its result, and returns whether it succeeded. It may be run again on a newer tree.
     fn run(&mut self, tables: &Tables<'_>) -> bool;
 
@@ -94,15 +95,15 @@ enum Answer<T> {
     Undecided(T, UnconfirmedProposal, Txid),
 }
 
-/// The only implementation of [`QueuedWork`].
-struct PendingWork<T, F> {
+/// The only implementation of [`ErasedWork`].
+struct TypedWork<T, F> {
     work: F,
     /// The result of the last run, or `None` before the first.
     outcome: Option<Result<T>>,
-    answer: oneshot::Sender<Answer<T>>,
+    caller: oneshot::Sender<Answer<T>>,
 }
 
-impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> QueuedWork for PendingWork<T, F> {
+impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> ErasedWork for TypedWork<T, F> {
     fn run(&mut self, tables: &Tables<'_>) -> bool {
         self.outcome.insert((self.work)(tables)).is_ok()
     }
@@ -118,7 +119,7 @@ impl<T: Send, F: Fn(&Tables<'_>) -> Result<T> + Send> QueuedWork for PendingWork
             (None, None) => return,
         };
         // The caller may have dropped its receiver.
-        let _ = self.answer.send(answer);
+        let _ = self.caller.send(answer);
     }
 }
 
@@ -128,7 +129,7 @@ struct QueuedChange {
     /// After this time, the change fails as soon as any batch fails because of the cluster, even if it was not in that
     /// batch.
     deadline: Instant,
-    work: Box<dyn QueuedWork>,
+    work: Box<dyn ErasedWork>,
 }
 
 /// Puts a change at the end of the queue, or a change of locks at the front. That cannot reorder the locks and unlocks
@@ -209,19 +210,19 @@ impl CommitQueue {
         T: Send + 'static,
         F: Fn(&Tables<'_>) -> Result<T> + Send + 'static,
     {
-        let (answer, answered) = oneshot::channel();
+        let (caller, answered) = oneshot::channel();
         // If this task answers a program's call, a task-local variable identifies that program. It must change nothing
         // once it has lost a file lock. That is checked now, and again in the transaction, because the queue may be
         // slow.
         let lock_check = LockCheck::for_current_call();
-        let work = move |tables: &Tables<'_>| {
+        let checked_work = move |tables: &Tables<'_>| {
             if let Some(lock_check) = &lock_check {
                 lock_check.in_transaction(tables)?;
             }
             work(tables)
         };
-        let work = Box::new(PendingWork { work, outcome: None, answer });
-        let change = QueuedChange { kind, deadline: self.0.tree.deadline(), work };
+        let typed_work = Box::new(TypedWork { work: checked_work, outcome: None, caller });
+        let change = QueuedChange { kind, deadline: self.0.tree.deadline(), work: typed_work };
         if let Err(error) = LockCheck::check_current_call() {
             change.work.answer(Some(&error));
         } else if let Some(waiting) = &mut *self.0.waiting.lock() {
@@ -245,7 +246,7 @@ impl CommitQueue {
         loop {
             let work = Arc::clone(&work);
             match self.submit(kind, move |tables| work.lock()(tables)).await {
-                // This returns the error, unless it is about a missing block that was not fetched before.
+                // A missing block is fetched once. Any other error ends the loop.
                 Err(error) => self.0.tree.fetch_missing(error, &mut fetched).await?,
                 done => return done,
             }
@@ -263,6 +264,7 @@ impl CommitQueue {
         work: impl Fn(&Tables<'_>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let tree = &*self.0.tree;
+        // The wait ends early if the program is killed, the node stops, or a timeout from the settings passes.
         let wait = VerdictWait::in_directory(tree);
         let work = Arc::new(Mutex::new(work));
         let mut fetched = Vec::new();
@@ -367,10 +369,10 @@ mod tests {
         let mut waiting = VecDeque::new();
         let full = ChangeKind::Content(BATCH_BYTES);
         for kind in [full, full, ChangeKind::NewName, ChangeKind::Locks] {
-            let work = Box::new(PendingWork {
+            let work = Box::new(TypedWork {
                 work: |_: &Tables<'_>| Ok(()),
                 outcome: None,
-                answer: oneshot::channel().0,
+                caller: oneshot::channel().0,
             });
             insert(&mut waiting, QueuedChange { kind, deadline: Instant::now(), work });
         }

@@ -7,11 +7,13 @@
 //! A program on the second node *joins*: it takes a shared lock that the first node has too. That alone is harmless, so
 //! the daemon watches what it does next, with a [`Sharing`] state in the *draft*, the local state of the open file:
 //!
-//! 1. [`note_lock`] sets `Sharing::Joined` when a program joins, and could map the file.
+//! 1. [`note_first_lock`] sets `Sharing::Joined` when a program joins, and could map the file. It takes that back when
+//!    the same lock owner later locks the file anew without joining.
 //! 2. [`note_store`] sets `Sharing::StaleMemory` when the file is then changed through a mapping. This lasts until the
 //!    file is closed, and nothing of it is committed as the file's next version.
-//! 3. If the program has joined and has mapped the file, [`check_lock`] refuses the lock by which it would register as
-//!    a reader, and [`check_write`] refuses its writes to the data files in the same directory.
+//! 3. [`check_reader_registration`] refuses the lock by which a program that has joined and mapped the file would
+//!    register as a reader. [`check_write`] refuses writes to the data files in the same directory, by any local
+//!    program that has locked and mapped the file, because all of them share this node's copy of the memory.
 //!
 //! A [`Locker`] is the owner of file locks on one file, and its [`Holder`] is the process and the FUSE handle behind
 //! it. Several versions of a file can be open on a node, each as an [`OpenFile`] with a draft of its own.
@@ -47,7 +49,7 @@ const MAPPING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Notes whether a locker that has just got its first lock on a file has joined a program on another node. `held` lists
 /// the locks of this node.
-pub fn note_lock(
+pub fn note_first_lock(
     tree: &Tree,
     open_files: &OpenFiles,
     held: &HeldLocks,
@@ -55,13 +57,15 @@ pub fn note_lock(
     holder: Holder,
 ) -> Result<()> {
     let open_versions = open_files.of_file(locker.file);
-    let Some(open) = open_versions.iter().find(|open| can_map(holder, open)) else { return Ok(()) };
+    let Some(open) = open_versions.iter().find(|version| can_map(holder, version)) else {
+        return Ok(());
+    };
     if was_locked_here_first(held, locker, open) {
         return Ok(());
     }
     // Joining a local program with stale memory counts too, even if the other node has left. The new program finds the
     // old one's lock, and so takes the memory for valid instead of setting it up anew.
-    let has_joined = open_versions.iter().any(|open| has_stale_memory(open))
+    let has_joined = open_versions.iter().any(|version| has_stale_memory(version))
         || tree.read(|tables| tables.locks().is_shared_with_another_node(locker))?;
     let has_changed = open.draft.lock().state.users.sharing.set_joined(locker, has_joined);
     if has_changed {
@@ -79,7 +83,8 @@ fn can_map(holder: Holder, open: &OpenFile) -> bool {
 
 /// Whether this node had the lock first: another local locker uses the same open file, and nobody here has joined.
 fn was_locked_here_first(held: &HeldLocks, locker: Locker, open: &OpenFile) -> bool {
-    let other_lockers = held.holders(|other, _| other.file == locker.file && *other != locker);
+    let other_lockers =
+        held.held_matching(|other, _| other.file == locker.file && *other != locker);
     let state = &open.draft.lock().state;
     let uses_this_file =
         |holder: &Holder| holder.handle.is_some_and(|handle| state.handles.contains_key(&handle));
@@ -95,7 +100,7 @@ fn has_stale_memory(open: &OpenFile) -> bool {
 ///
 /// LMDB registers with a non-blocking, exclusive lock on one byte of the mapped file, which shows that the reader is
 /// alive (`mdb_reader_pid`, mdb.c). Call this for each non-blocking request of a locker that has a lock already.
-pub async fn check_lock(
+pub async fn check_reader_registration(
     open_files: &OpenFiles,
     notifier: &Notifier,
     (locker, range, kind): (Locker, ByteRange, LockKind),
@@ -112,6 +117,7 @@ pub async fn check_lock(
         };
         // If the daemon may not read the thread's mappings in `/proc`, it assumes that the file is mapped.
         let is_mapped = move || has_mapped(thread, inode_of(locker.file)).unwrap_or(true);
+        // Reading `/proc` can block, so it runs on the threads for calls that wait for the kernel.
         if has_joined && notifier.pool().run(is_mapped).await? {
             return Err(refusal(libc::ENOLCK, &open));
         }
@@ -144,7 +150,7 @@ pub fn note_store(tree: &Tree, draft: &mut Draft, byte: u64) -> Result<()> {
 /// Fails if the thread writes to the file `written`, and relies for that on another node's shared memory. For LMDB,
 /// `written` is `data.mdb`, and the memory is `lock.mdb` in the same directory.
 ///
-/// The caller must not hold `written.writer`, the lock that each write takes. This function may wait for the kernel to
+/// The caller must not hold `written.writer`, the mutex that each write takes. This function may wait for the kernel to
 /// write pages back.
 pub async fn check_write(context: &Context, written: &OpenFile, thread: u32) -> Result<()> {
     let held = context.leases.held();
@@ -154,9 +160,9 @@ pub async fn check_write(context: &Context, written: &OpenFile, thread: u32) -> 
             continue;
         }
         // The writing process, or one of its ancestors, must have a lock on the memory.
-        let writer = Lineage::for_thread(thread);
+        let lineage = Lineage::for_thread(thread);
         if !held.has_lock(|locker, holder| {
-            locker.file == memory.instance.file && holder.covers(&writer)
+            locker.file == memory.instance.file && holder.covers(&lineage)
         }) {
             continue;
         }

@@ -5,7 +5,10 @@
 //! a [`SmallChange`] of it: the pieces that differ from the base, each either whole or as a *patch*, its differences
 //! from the old piece. That fits into one entry of the Raft log. Larger changes are uploaded as *blocks* of 4 MiB.
 //!
-//! A change is small if it has only a few pieces, or if it is *sparse*: many pieces, with few written bytes in each.
+//! A change is small if it has only a few pieces, or if it is *scattered*: many pieces, with few written bytes in each.
+//!
+//! A write either copies its piece to this node's disk, which gives it the id [`LOCAL`], or is kept as an *overwrite*:
+//! only the written bytes, on top of the old piece, which keeps its id.
 
 use std::collections::BTreeMap;
 
@@ -18,11 +21,11 @@ use super::tables::{
 };
 use super::tree::Tree;
 
-/// A change of up to this many pieces is always small. A larger one must be sparse.
+/// A change of up to this many pieces is always small. A larger one must be scattered.
 const ALWAYS_SMALL_PIECES: usize = 4;
-/// A sparse change has at most this many pieces, and at most this many bytes in all.
-const SPARSE_PIECES_MAX: usize = 256;
-const SPARSE_BYTES_MAX: usize = 1 << 20;
+/// A scattered change has at most this many pieces, and at most this many bytes in all.
+const SCATTERED_PIECES_MAX: usize = 256;
+const SCATTERED_BYTES_MAX: usize = 1 << 20;
 
 /// A smaller piece is stored whole, because a patch would save little.
 const PATCHED_BYTES_MIN: usize = 512;
@@ -38,18 +41,16 @@ enum ChangedPiece {
 /// The pieces in which a draft differs from the version that it began with, each with its index.
 pub struct SmallChange(Vec<(usize, ChangedPiece)>);
 
-/// Whether the draft is sparse: programs have written at most a quarter of the bytes of the pieces that they have
+/// Whether the draft is scattered: programs have written at most a quarter of the bytes of the pieces that they have
 /// touched, and stay within the limits above. Patches then suit it better than blocks. If the written ranges cannot be
 /// read, the result is false, because blocks suit any change.
-pub fn has_small_distant_writes(draft: &mut Draft) -> bool {
-    // A write either copies its piece to this node's disk, which gives it the id `LOCAL`, or is kept as an overwrite on
-    // top of the old piece.
+pub fn has_scattered_writes(draft: &mut Draft) -> bool {
     let copied_pieces = draft.pieces.iter().filter(|id| **id == LOCAL).count();
     let touched_pieces = copied_pieces + draft.overwrites.indices().len();
     let Ok(written) = draft.written() else { return false };
     let written_bytes: u64 = written.iter().map(|range| range.end - range.start).sum();
-    touched_pieces <= SPARSE_PIECES_MAX
-        && written_bytes <= SPARSE_BYTES_MAX as u64
+    touched_pieces <= SCATTERED_PIECES_MAX
+        && written_bytes <= SCATTERED_BYTES_MAX as u64
         && written_bytes * 4 <= touched_pieces as u64 * PIECE_BYTES
 }
 
@@ -58,20 +59,21 @@ impl SmallChange {
     /// is unknown, or if a part of the draft was uploaded already.
     pub fn from_draft(tree: &Tree, draft: &mut Draft) -> Result<Option<Self>> {
         let Some(base) = &draft.base else { return Ok(None) };
-        if !draft.sent.has_not_begun() {
+        let has_begun_upload = !draft.sent.has_not_begun();
+        if has_begun_upload {
             return Ok(None);
         }
-        // Collect the base's id for the index of each changed piece. A piece with overwrites keeps its id, so comparing
-        // the ids does not find it. One piece more than the limit is enough to exceed it.
+        // Map the index of each changed piece to its id in the base. Comparing the ids does not find the pieces with
+        // overwrites. One piece more than the limit is enough to exceed it.
         let base_at = |index: usize| base.get(index).copied().unwrap_or(HOLE);
         let replaced = differences(base, &draft.pieces).filter(|index| *index < draft.pieces.len());
         let changed: BTreeMap<_, _> = replaced
-            .take(SPARSE_PIECES_MAX + 1)
+            .take(SCATTERED_PIECES_MAX + 1)
             .chain(draft.overwrites.indices())
             .map(|index| (index, base_at(index)))
             .collect();
         let has_few_pieces = changed.len() <= ALWAYS_SMALL_PIECES;
-        if changed.len() > SPARSE_PIECES_MAX || !(has_few_pieces || has_small_distant_writes(draft))
+        if changed.len() > SCATTERED_PIECES_MAX || !(has_few_pieces || has_scattered_writes(draft))
         {
             return Ok(None);
         }
@@ -85,8 +87,8 @@ impl SmallChange {
             };
             change.0.push((index, piece));
         }
-        // A sparse change can still turn out too large, if many of its pieces could not become patches.
-        let is_small = has_few_pieces || change.bytes() <= SPARSE_BYTES_MAX;
+        // A scattered change can still turn out too large, if many of its pieces could not become patches.
+        let is_small = has_few_pieces || change.bytes() <= SCATTERED_BYTES_MAX;
         Ok(is_small.then_some(change))
     }
 
@@ -107,7 +109,7 @@ impl SmallChange {
     /// indices.
     ///
     /// `pieces` are the file's present ids in the transaction. They can differ from those that the draft began with,
-    /// because the leader may have moved the same content into blocks.
+    /// because a background job may have moved the same content into blocks, which gives it other ids.
     pub fn assign_ids(
         &self,
         tables: &Tables<'_>,
@@ -125,8 +127,7 @@ impl SmallChange {
                     NewPiece::Whole { id: *id, bytes: bytes.clone() }
                 }
                 ChangedPiece::Patch(patch) => {
-                    // The id of a patch encodes the cost of reading its chain of patches, and whether that chain begins
-                    // outside the tree. Both follow from its base, the present `*id`.
+                    // The id of a patch also describes the piece that it applies to, so it is made from the present id.
                     *id = patch_id(tables.next_number()?, *id, patch.changed_len());
                     NewPiece::Patch { id: *id, patch: patch.clone() }
                 }

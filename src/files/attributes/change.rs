@@ -38,7 +38,13 @@ fn has_published_content(entry: &Entry) -> bool {
     entry.version != entry.id
 }
 
-/// Returns the destination of a change. `in_tree` is the tree's entry, which is needed only for a file that may be new.
+/// Whether the draft alone suggests a new file. If not, the tree need not be read, which is the common case.
+fn may_be_new_file(draft: &DraftState) -> bool {
+    draft.is_unnamed() || (draft.is_unpublished() && !has_published_content(&draft.entry))
+}
+
+/// Returns the destination of a change. `in_tree` is the tree's entry of a file that [may be new](may_be_new_file). It
+/// confirms that, because another node may have published content meanwhile.
 fn destination(draft: &DraftState, in_tree: Option<&Entry>, change: NewAttributes) -> Destination {
     let is_new_file = match in_tree {
         // A fenced draft is one that will never be published, so it cannot carry the change.
@@ -50,13 +56,20 @@ fn destination(draft: &DraftState, in_tree: Option<&Entry>, change: NewAttribute
     };
     // Permissions do not wait for a draft that has failed to be published before.
     let cannot_wait = draft.stage.is_overdue() && change.sets_permissions();
+    // Unlike `is_unpublished`, this includes writes that nobody will publish, as to a removed file.
+    let has_writes = draft.change != Change::None;
     if is_new_file && !cannot_wait {
         Destination::DraftOnly
-    } else if draft.change == Change::None {
-        Destination::TreeOnly
-    } else {
+    } else if has_writes {
         Destination::DraftAndTree
+    } else {
+        Destination::TreeOnly
     }
+}
+
+/// Makes the draft track the permissions from now on, starting with its present ones, and publish them.
+fn mark_permissions_changed(draft: &mut DraftState) {
+    draft.new_permissions = Some(draft.entry.permissions);
 }
 
 impl Attributes {
@@ -85,13 +98,8 @@ impl Attributes {
         let _writer = open.writer.lock().await;
         // The wait may have been long, and the caller may have lost a file lock meanwhile.
         LockCheck::check_current_call()?;
-        // The draft is asked first, to save reading the tree in most cases.
-        let may_be_new_file = {
-            let state = &open.draft.lock().state;
-            state.is_unnamed() || (state.is_unpublished() && !has_published_content(&state.entry))
-        };
-        let in_tree =
-            if may_be_new_file { self.context.tree.entry(open.instance.file)? } else { None };
+        let needs_entry = may_be_new_file(&open.draft.lock().state);
+        let in_tree = if needs_entry { self.context.tree.entry(open.instance.file)? } else { None };
         let mut draft = open.draft.lock();
         let state = &mut draft.state;
         match destination(state, in_tree.as_ref(), change) {
@@ -104,9 +112,8 @@ impl Attributes {
                 {
                     state.entry.permissions = entry.permissions;
                 }
-                // This marks the permissions as changed, so that the draft tracks and publishes them.
                 if change.sets_permissions() {
-                    state.new_permissions = Some(state.entry.permissions);
+                    mark_permissions_changed(state);
                 }
                 state.set_attributes(change);
                 draft.save_best_effort();
@@ -122,6 +129,8 @@ impl Attributes {
         }
     }
 
+    /// The recorder replicates the change as a replayable [`Action`] in an application's directory, and otherwise as a
+    /// transaction.
     async fn commit_to_tree(&self, file: FileId, change: NewAttributes) -> Result<()> {
         let tree = Arc::clone(&self.context.tree);
         let set = move |tables: &Tables<'_>| {
@@ -129,8 +138,8 @@ impl Attributes {
             tree.check_grant_of_entry(tables, old.id)?;
             let mut entry = old.clone();
             if is_root_with_default_permissions(&entry) && change.sets_permissions() {
-                // The row may be written directly. Only changes in an application's directory must go through
-                // `perform`, which describes them for replay on the other nodes, and the root is no such directory.
+                // The mount's root shows the permissions from the node's settings until the first `chmod` or `chown`,
+                // which starts from those. It is no application's directory, so this step needs no `Action`.
                 give_own_permissions(&mut entry, tree.defaults);
                 tables.entries().update(&mut entry)?;
             }
@@ -164,6 +173,7 @@ impl Attributes {
             change.apply_to(&mut entry);
             if entry == old { Ok(()) } else { tables.entries().update(&mut entry) }
         };
+        // This change has no `Action`, so it is always a transaction.
         self.context.queue.submit_and_await_verdict(ChangeKind::Small, set).await
     }
 }

@@ -64,6 +64,7 @@ fn stat_of_open(draft: &Draft, in_tree: Option<Entry>) -> Stat {
             ctime_ns: entry.ctime_ns.max(draft.state.edits.last_ns),
             ..entry
         },
+        // The file was removed, or is from `O_TMPFILE`, so it has no links.
         None => Entry { parent: NO_PARENT, ..draft.state.entry.clone() },
     };
     entry.permissions = draft.state.new_permissions.unwrap_or(entry.permissions);
@@ -88,6 +89,7 @@ impl Attributes {
     }
 
     /// Like [`Self::stat`], for a caller that has read the tree's entry already.
+    // RENAME stat_of -> stat_with_entry
     pub fn stat_of(&self, instance: FileInstance, in_tree: Option<Entry>) -> Result<Stat> {
         match self.context.open_files.get(instance) {
             Ok(open) => Ok(stat_of_open(&open.draft.lock(), in_tree)),
@@ -120,12 +122,15 @@ impl Attributes {
     /// The mode that [`Self::stat`] would show for a file, at a fraction of its cost.
     pub fn mode(&self, instance: FileInstance) -> Result<u32> {
         let entry = self.context.tree.entry(instance.file)?;
-        // An unpublished `chmod` comes first, then the tree, and then the draft of a file that the tree lacks.
-        let of_draft = self.context.open_files.get(instance).ok().and_then(|open| {
-            let state = &open.draft.lock().state;
-            state.new_permissions.or(entry.is_none().then_some(state.entry.permissions))
-        });
-        let permissions = of_draft.or(entry.map(|entry| entry.permissions));
+        let (unpublished_chmod, in_draft) = match self.context.open_files.get(instance) {
+            Ok(open) => {
+                let state = &open.draft.lock().state;
+                (state.new_permissions, Some(state.entry.permissions))
+            }
+            Err(_) => (None, None),
+        };
+        let in_tree = entry.map(|entry| entry.permissions);
+        let permissions = unpublished_chmod.or(in_tree).or(in_draft);
         permissions.map(|permissions| permissions.mode).ok_or(FileError::Errno(libc::ESTALE))
     }
 

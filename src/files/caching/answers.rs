@@ -80,7 +80,7 @@ impl GivenAnswers {
     }
 
     /// Returns what the kernel may still have cached, and was read at another revision of the tree.
-    pub fn older_than(&self, revision: Revision) -> Vec<(FileInstance, GivenAnswer)> {
+    pub fn not_read_at(&self, revision: Revision) -> Vec<(FileInstance, GivenAnswer)> {
         self.unexpired(.., |cached| cached.revision != revision)
     }
 

@@ -15,16 +15,17 @@ use crate::publish::Cause;
 use litefs_py_base::procfs::process_and_parent;
 
 impl FileContent {
-    /// fsync(2). It publishes the draft, and also waits for the earlier changes of the file's application that no
-    /// quorum has yet.
+    /// fsync(2). It publishes the draft. The file may lie in the directory of an *application*, a service that this node
+    /// runs for the cluster, whose changes may return before a quorum has them. It then waits for those too.
     pub async fn sync(&self, instance: FileInstance, thread: u32) -> Result<()> {
         let open = self.context.open_files.get(instance)?;
+        // If the program syncs after each append, later appends are published without waiting for the call.
         open.appends.lock().note_sync();
         let published = self.publisher.publish(&open, Cause::Sync(thread)).await;
-        // Lost writes count as reported even if publishing has failed, whose error comes first.
-        published.and(report_lost_writes(&open, |state| handles_of(state, thread)))?;
-        // Wait for the earlier changes of the application that owns this path. The file may have been moved since it
-        // was opened, so the path of that time is only the fallback.
+        let reported = report_lost_writes(&open, |state| handles_to_report_to(state, thread));
+        // If both fail, the program gets the first error, and the lost writes still count as reported.
+        published.and(reported)?;
+        // The file may have been moved since it was opened, so the path of that time is only the fallback.
         let path_when_opened = || open.draft.lock().state.users.path.clone();
         self.context
             .committer
@@ -33,13 +34,15 @@ impl FileContent {
             )
             .await?;
         // The draft may have been fenced during these waits.
-        self.context.leases.open_unless_fenced(instance).map(drop)
+        self.context.leases.check_not_fenced(instance)
     }
 
     /// Handles the `close` of one descriptor, which publishes the draft if the handle can write.
     pub async fn flush(&self, instance: FileInstance, handle: u64, thread: u32) -> Result<()> {
         let open = self.context.open_files.get(instance)?;
         let writes = open.draft.lock().state.is_writing_handle(handle);
+        // For `command > file`, a shell empties the file and closes one descriptor before the command writes through
+        // another. That `close` must not publish an empty file.
         if !writes || self.awaits_content(&open, handle, thread).await {
             return Ok(());
         }
@@ -79,7 +82,7 @@ impl FileContent {
 }
 
 /// Returns the handles that this thread's process has opened. If there are none, it may be using any, so all count.
-fn handles_of(state: &DraftState, thread: u32) -> Vec<u64> {
+fn handles_to_report_to(state: &DraftState, thread: u32) -> Vec<u64> {
     let process = process_and_parent(thread).map(|(process, _)| process);
     let is_own = |handle: &u64| state.opener_pid(*handle) == process;
     let (own, others): (Vec<_>, Vec<_>) = state.handles.keys().copied().partition(is_own);

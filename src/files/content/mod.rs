@@ -84,37 +84,42 @@ impl FileContent {
         if writes {
             self.context.tree.check_writable()?;
         }
-        // The closure loads the tree's present version of the file, and checks that it may be opened.
-        self.context.open_files.open(instance, handle, writes, opener, || {
-            let Some((entry, pieces)) = self.context.tree.entry_with_pieces(instance.file)? else {
-                return Ok(None);
-            };
-            let path =
-                (!entry.is_removed()).then(|| self.context.tree.path_of(&entry)).transpose()?;
-            if let Some(path) = &path {
-                if let Some(name) = self.context.tree.database_at(path)? {
-                    return Err(FileError::IsDatabase(name));
-                }
-                if writes {
-                    self.context.tree.check_grant(path)?;
-                }
-                // Another name of the file may lie in an application's directory.
-                if writes && entry.extra_names > 0 {
-                    self.context
-                        .tree
-                        .read(|tables| self.context.tree.check_grant_of_entry(tables, entry.id))?;
-                }
+        let load = || self.load_committed_version(instance.file, writes);
+        self.context.open_files.open(instance, handle, writes, opener, load)
+    }
+
+    /// Loads the tree's present version of a file, and checks that it may be opened. `None` means that the tree does
+    /// not have the file any more.
+    fn load_committed_version(
+        &self,
+        file: FileId,
+        writes: bool,
+    ) -> Result<Option<CommittedVersion>> {
+        let tree = &self.context.tree;
+        let Some((entry, pieces)) = tree.entry_with_pieces(file)? else { return Ok(None) };
+        if entry.is_removed() {
+            return Ok(Some(CommittedVersion { entry, pieces, path: None }));
+        }
+        let path = tree.path_of(&entry)?;
+        if let Some(name) = tree.database_at(&path)? {
+            return Err(FileError::IsDatabase(name));
+        }
+        if writes {
+            tree.check_grant(&path)?;
+            // Another name of the file may lie in an application's directory.
+            if entry.extra_names > 0 {
+                tree.read(|tables| tree.check_grant_of_entry(tables, entry.id))?;
             }
-            Ok(Some(CommittedVersion { entry, pieces, path }))
-        })
+        }
+        Ok(Some(CommittedVersion { entry, pieces, path: Some(path) }))
     }
 
     /// Whether the kernel may omit the FLUSH at each `close` of a read-only handle of this file.
     ///
-    /// For such a handle, a FLUSH only has to release the process's `fcntl` locks. So it is skipped if the file has no
-    /// lock now, and no other node can write in its directory. If the program takes a lock after all, that ends only
-    /// with the RELEASE, which the kernel sends after `close` has returned. A conflicting request then waits for that
-    /// RELEASE, so that it does not find a closed file locked.
+    /// For such a handle, a FLUSH only has to release the process's `fcntl` locks, so it is skipped if the file has no
+    /// lock now. A lock that the program takes later ends only with the RELEASE, which the kernel sends after `close`
+    /// has returned. A conflicting request on this node waits for that RELEASE. One on another node could not, so no
+    /// other node must be able to write in the file's directory.
     ///
     /// `may_be_sqlite` says that the file was opened with flags like SQLite's.
     pub fn may_skip_flush(&self, file: FileId, may_be_sqlite: bool) -> bool {
@@ -131,12 +136,12 @@ impl FileContent {
         let open = self.context.leases.open_unless_fenced(instance)?;
         let len = u64::from(len);
         let mut fetched = Vec::new();
+        // If another node's changes were merged into the draft, a write over them could rest on outdated bytes, and is
+        // refused until a program has read them. This read allows such writes in its range.
+        open.draft.lock().unread_changes.forget(&(offset..offset.saturating_add(len)));
         // The leader moves pieces into blocks in the background ("packing"), and the old pieces then expire. If one is
         // gone, the draft switches to the block, and the read is tried once more.
         let mut may_follow_packing = true;
-        // After a merge with another node's version, the draft refuses writes over that node's bytes until a program
-        // has read them. This read lifts the refusal for its range.
-        open.draft.lock().unread_changes.forget(&(offset..offset.saturating_add(len)));
         loop {
             let reads_blocks = open.draft.lock().reads_blocks(offset, len);
             let read = if reads_blocks {

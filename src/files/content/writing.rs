@@ -4,8 +4,8 @@
 //! draft is *published* (committed as the next version), usually by `close` or `fsync`.
 //!
 //! Each call passes a closure to [`FileContent::edit`], which checks that the program may write, and slows it down if
-//! it outruns the cluster. An edit may need old content from a *block*, a 4 MiB part of a large file that this node
-//! may lack. The block is then fetched, and the closure runs again.
+//! it outruns the upload. An edit may need old content from a *block*, a 4 MiB part of a large file that this node may
+//! lack. The block is then fetched, and the closure runs again.
 //!
 //! A `thread` argument is the id of the program's thread that makes the call.
 
@@ -55,6 +55,7 @@ impl FileContent {
         thread: u32,
     ) -> Result<()> {
         let tree = &*self.context.tree;
+        // This waits only while old content, which is deleted with a delay, threatens to fill a disk.
         tree.wait_for_throttle(bytes.len()).await;
         match how {
             WriteMode::AtOffset => {
@@ -124,11 +125,11 @@ impl FileContent {
         let opener_pid =
             self.context.open_files.get(instance)?.draft.lock().state.opener_pid(handle);
         let write = |open: &Arc<OpenFile>, draft: &mut Draft| {
-            // The kernel sends whole pages, and only the bytes that a program has changed are written. To find
-            // those, the pages are also compared with the earlier drafts from which the kernel may have read them.
+            // The kernel sends whole pages, and only the bytes that a program has changed are written. A merge with
+            // another node's version replaces the draft, so the pages are also compared with the drafts from before it.
             let first_changed =
                 draft.write_mapped(tree, offset, bytes, &open.cache.lock().superseded_drafts)?;
-            // A store through a mapping may show that the file is used as shared memory.
+            // If a program on another node relies on this file as shared memory too, the draft is never published.
             first_changed.map_or(Ok(()), |byte| shared_memory::note_store(tree, draft, byte))
         };
         self.edit(instance, opener_pid.unwrap_or(UNKNOWN_THREAD), write).await
@@ -173,12 +174,12 @@ impl FileContent {
         self.edit(instance, thread, allocate).await
     }
 
-    /// Applies `edit` to the draft. It first slows a fast writer down, and repeats the edit after fetching a block.
+    /// Applies `change` to the draft. It first slows a fast writer down, and repeats the edit after fetching a block.
     async fn edit(
         &self,
         instance: FileInstance,
         thread: u32,
-        edit: impl Fn(&Arc<OpenFile>, &mut Draft) -> Result<()>,
+        change: impl Fn(&Arc<OpenFile>, &mut Draft) -> Result<()>,
     ) -> Result<()> {
         let open = self.context.open_files.get(instance)?;
         let mut fetched = Vec::new();
@@ -188,10 +189,10 @@ impl FileContent {
         let checked = shared_memory::check_write(&self.context, &open, thread).await;
         checked.inspect_err(note_failure)?;
         let writer_guard = open.writer.lock().await;
-        self.writeback.throttle(&writer_guard, &open).await;
+        self.writeback.let_upload_catch_up(&writer_guard, &open).await;
         // An edit reads all that it needs before it changes anything, so it can be repeated after a missing block was
         // fetched.
-        while let Err(error) = self.try_edit(&open, thread, &edit) {
+        while let Err(error) = self.try_edit(&open, thread, &change) {
             let fetching = self.context.tree.fetch_missing(error, &mut fetched);
             fetching.await.inspect_err(note_failure)?;
         }
@@ -203,14 +204,16 @@ impl FileContent {
         &self,
         open: &Arc<OpenFile>,
         thread: u32,
-        edit: impl FnOnce(&Arc<OpenFile>, &mut Draft) -> Result<()>,
+        change: impl FnOnce(&Arc<OpenFile>, &mut Draft) -> Result<()>,
     ) -> Result<()> {
-        self.context.leases.open_unless_fenced(open.instance)?;
+        // A *fenced* draft must never be published, as after the loss of a file lock, and takes no more writes.
+        self.context.leases.check_not_fenced(open.instance)?;
         let mut draft = open.draft.lock();
         self.begin_edit(&mut draft, thread)?;
-        let done = edit(open, &mut draft);
+        let result = change(open, &mut draft);
+        // A draft without any change does not depend on the locks that `begin_edit` has noted.
         draft.forget_locks_if_unchanged();
-        done
+        result
     }
 
     /// Fails if this node may not write the file any more, and otherwise notes that the thread is changing the draft.

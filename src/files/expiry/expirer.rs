@@ -1,13 +1,14 @@
 //! Deletes unused rows from the *tree*, the replicated SQLite database of all ordinary files.
 //!
-//! An unused row is the entry of a removed file, or content that no file uses. The leader deletes it for one of two
-//! reasons:
+//! An unused row is the entry of a removed file, or content that no file has any more: a *piece* of 64 KiB, or a
+//! *block* of up to 4 MiB, whose pieces share one row. A program on any node may still be reading it. So each node runs
+//! [`Expirer::run_round`] periodically:
 //!
-//! - It has *expired*: it has been unused for a fixed time, by default two minutes.
-//! - It is content that a file has replaced, and all members have *released* it, which says that they do not need it.
-//!
-//! Content is a *piece* of 64 KiB, or a *block* of up to 4 MiB, whose pieces share one row. The nodes name a row of
-//! content by a [`PieceId`]: a piece's own id, or that of a block's first piece ([`row_of`]).
+//! 1. It measures for how long each row has been unused. After a fixed time, by default two minutes, a row has
+//!    *expired*. A node that needs content for longer copies it, or restarts its timer by a commit
+//!    ([`super::open_versions`]).
+//! 2. It *releases* the content that it does not need, by putting it on a list for which the leader asks.
+//! 3. If it is the leader, it deletes the expired rows, and those that all members have released.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -17,14 +18,14 @@ use futures::executor::block_on;
 use crate::error::Result;
 use crate::open_files::OpenFiles;
 use crate::queue::{ChangeKind, CommitQueue};
-use crate::tables::{ExpiryTimers, PieceId, Tables, UnusedRow, in_block, use_count_key};
+use crate::tables::{ExpiryTimers, PieceId, Tables, UnusedRow, row_id_of_block, row_id_of_piece};
 use crate::tree::Tree;
-use litefs_py_blocks::{BlockId, Released};
+use litefs_py_blocks::BlockId;
 
-/// How many expired rows one transaction deletes.
-const EXPIRED_AT_ONCE: usize = 256;
+/// How many rows one transaction deletes.
+const DELETED_AT_ONCE: usize = 256;
 
-/// The job that releases this node's replaced content and, on the leader, deletes released and expired rows.
+/// The job that releases content and, on the leader, deletes released and expired rows.
 #[derive(Default)]
 pub struct Expirer {
     /// When this node first saw each unused row.
@@ -34,57 +35,80 @@ pub struct Expirer {
 impl Expirer {
     /// Runs one round. Only the leader deletes, but all nodes run the timers, so that a change of leader does not
     /// restart them. Blocks the calling thread.
-    pub fn expire(
+    pub fn run_round(
         &mut self,
         tree: &Tree,
         queue: &CommitQueue,
         open_files: &OpenFiles,
     ) -> Result<()> {
-        // The blocks that uploads have relied on lately. The call also forgets older ones, so it precedes the early
-        // return.
-        let reused = tree.holds.reused_within(tree.expiry);
-        // Without a quorum nobody could restart the timer of a row that it needs, so that time must not count toward
-        // its expiry.
+        // These blocks may be unused now, but a writer on this node is about to commit a file that has them. The call
+        // also forgets older ones, so it precedes the early return.
+        let reused_blocks = tree.holds.reused_within(tree.expiry);
+        // Without a quorum nobody could restart the timer of a row, so that time must not count toward its expiry.
         if !tree.exists() || !tree.databases.cluster().has_recent_quorum() {
             self.timers = ExpiryTimers::default();
             return Ok(());
         }
-        // `read_folded` reads the tree as it is stored, without the logged changes that are not folded into it yet. The
-        // backup or an export may have the tree without those, and still need what they replace.
+        // The *overlay* has the recent changes that are only in memory so far. A backup or an export of the tree lacks
+        // them, and still needs the content that they replace.
         let unused = tree.read_without_overlay(|tables| tables.unused_rows().all())?;
         let now = Instant::now();
         let mut deletable = self.timers.update(&unused, now, tree.expiry);
-        let released = self.release(tree, open_files, &unused, reused, now)?;
-        if tree.leads() && !released.is_empty() {
-            let by_all = block_on(tree.blocks.released_by_all(tree.databases.cluster().others()));
-            deletable.extend(released_among(released, &by_all));
+        let released_here = self.release(tree, open_files, &unused, reused_blocks, now)?;
+        if tree.leads() && !released_here.is_empty() {
+            deletable.extend(released_by_all_members(tree, released_here));
         }
         delete_if_leading(tree, queue, deletable)
     }
 
-    /// Releases the content that was replaced before the oldest reader took its [hold](super::Hold), unless an open
-    /// file needs it, or it is among the `reused` blocks. Returns the released rows.
+    /// Releases the content that files have given up and that this node does not need. Returns its rows.
     fn release(
         &self,
         tree: &Tree,
         open_files: &OpenFiles,
         unused: &[UnusedRow],
-        reused: Vec<BlockId>,
+        reused_blocks: Vec<BlockId>,
         now: Instant,
     ) -> Result<Vec<UnusedRow>> {
-        // The holds are read before the open files, because a hold may end by giving its pieces to an open file.
+        // A reader such as the backup takes a *hold*, which keeps all content that was in use then, or later. The holds
+        // are read before the open files, because a hold may end by giving its pieces to an open file.
         let oldest_hold = tree.holds.oldest().map_or(now, |taken| taken.min(now));
         let mut released = self.timers.replaced_before(oldest_hold);
         if !released.is_empty() {
-            let reused = reused.into_iter().map(|block| in_block(block, 0)).collect();
-            let needed = needed_rows(unused, reused, tree, open_files)?;
-            released
-                .retain(|row| row.release_key().is_some_and(|(id, _stamp)| !needed.contains(&id)));
+            let needed = needed_row_ids(tree, open_files, unused, reused_blocks)?;
+            released.retain(|row| row.content_row_id().is_some_and(|id| !needed.contains(&id)));
         }
-        // This only stores the list, for which the leader asks.
         tree.blocks.set_released(released.iter().filter_map(UnusedRow::release_key).collect());
         Ok(released)
     }
+}
+
+/// Returns the ids of the rows that this node must not release: the reused blocks, the `unused` rows that open files
+/// refer to, and the *bases* of those. A piece may be stored as its differences from another one, its base.
+fn needed_row_ids(
+    tree: &Tree,
+    open_files: &OpenFiles,
+    unused: &[UnusedRow],
+    reused_blocks: Vec<BlockId>,
+) -> Result<BTreeSet<PieceId>> {
+    let mut needed: BTreeSet<_> = reused_blocks.into_iter().map(row_id_of_block).collect();
+    let unused_ids: BTreeSet<_> = unused.iter().filter_map(UnusedRow::content_row_id).collect();
+    for open in open_files.all() {
+        open.for_each_piece(|piece| {
+            let id = row_id_of_piece(piece);
+            if unused_ids.contains(&id) {
+                needed.insert(id);
+            }
+        });
+    }
+    tree.read_without_overlay(|tables| tables.pieces().with_bases(&needed))
+}
+
+/// Asks the other members for their lists, and returns the rows that they have released too. Blocks the calling thread.
+fn released_by_all_members(tree: &Tree, mut rows: Vec<UnusedRow>) -> Vec<UnusedRow> {
+    let keys = block_on(tree.blocks.released_by_all(tree.databases.cluster().others()));
+    rows.retain(|row| row.release_key().is_some_and(|key| keys.contains(&key)));
+    rows
 }
 
 fn delete_if_leading(tree: &Tree, queue: &CommitQueue, mut all_rows: Vec<UnusedRow>) -> Result<()> {
@@ -92,35 +116,12 @@ fn delete_if_leading(tree: &Tree, queue: &CommitQueue, mut all_rows: Vec<UnusedR
     // small.
     all_rows.sort_unstable();
     all_rows.dedup();
-    for rows in all_rows.chunks(EXPIRED_AT_ONCE).take_while(|_| tree.leads()) {
+    for rows in all_rows.chunks(DELETED_AT_ONCE).take_while(|_| tree.leads()) {
         let rows = rows.to_vec();
         let delete = move |tables: &Tables<'_>| {
-            rows.iter().try_for_each(|row| tables.unused_rows().delete_expired(*row))
+            rows.iter().try_for_each(|row| tables.unused_rows().delete_if_still_unused(*row))
         };
         block_on(queue.submit(ChangeKind::Small, delete))?;
     }
     Ok(())
-}
-
-/// Returns the ids of the rows that this node must not release: those in `needed`, and the `unused` rows that open
-/// files refer to. A piece may be stored as its differences from another one, its base, so the bases of these are added
-/// too.
-fn needed_rows(
-    unused: &[UnusedRow],
-    mut needed: BTreeSet<PieceId>,
-    tree: &Tree,
-    open_files: &OpenFiles,
-) -> Result<BTreeSet<PieceId>> {
-    let unused: BTreeSet<_> =
-        unused.iter().filter_map(UnusedRow::release_key).map(|(id, _stamp)| id).collect();
-    for open in open_files.all() {
-        open.for_each_piece(|id| needed.extend(unused.get(&use_count_key(id))));
-    }
-    tree.read_without_overlay(|tables| tables.pieces().with_bases(&needed))
-}
-
-/// Returns those of `rows` that are in `released`.
-fn released_among(rows: Vec<UnusedRow>, released: &Released) -> impl Iterator<Item = UnusedRow> {
-    rows.into_iter()
-        .filter(|row| row.release_key().is_some_and(|content| released.contains(&content)))
 }

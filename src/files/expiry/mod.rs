@@ -17,12 +17,14 @@
 //! need. [`WriteThrottle`] slows writers down if they replace content faster than it expires. [`crate::upkeep`] runs
 //! the periodic jobs of all of these.
 
+mod adoption;
 mod expirer;
 mod holds;
 mod open_versions;
 mod retention;
 mod sweeper;
 mod throttle;
+mod voter_changes;
 
 pub use expirer::Expirer;
 pub use holds::{Hold, Holds};

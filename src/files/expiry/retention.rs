@@ -1,29 +1,25 @@
-//! The calls by which the rest of the node keeps blocks from being lost: during a backup, during a change of the Raft
-//! voters, and when a node's old data is deleted.
+//! The calls by which the backup and exports learn which blocks exist, and keep them from being deleted meanwhile.
 //!
 //! A *block* is an immutable file with up to 4 MiB of a large file, which a quorum of the nodes has on disk. It has a
 //! row in the *tree*, the replicated SQLite database of all ordinary files. When a file first uses it, the block is
-//! *published*, and gets the next publication number. A while after the last file has given it up, it *expires*, and is
-//! deleted.
+//! *published*, and gets the next publication number. When the last file has given it up, it is deleted as soon as no
+//! node needs it, which a [`Hold`] prevents. After a fixed time it *expires*, and is deleted in spite of any hold.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Hold;
 use crate::context::Context;
 use crate::error::Result;
-use crate::queue::ChangeKind;
 use crate::tables::Tables;
-use litefs_py_base::NodeId;
-use litefs_py_base::transfer::TransferError;
 use litefs_py_blocks::{Block, BlockId};
 
 /// The rows of blocks that the tree has at one position, as the backup reads them.
 pub struct BlockRows {
     /// Each block with its publication number, which is 0 if no file has used it yet.
     pub blocks: Vec<(i64, Block)>,
-    /// Every later block has a higher id.
+    /// The highest id that the tree has allocated. Every later block has a higher one.
+    // RENAME last_number -> last_allocated_id
     pub last_number: i64,
 }
 
@@ -41,7 +37,8 @@ impl BlockRows {
     }
 }
 
-/// Keeps content from being lost while open files still read it, while it is backed up, and while the voters change.
+/// Keeps content from being lost. Its other methods serve [open files](super::open_versions), [changes of the
+/// voters](super::voter_changes), and the [deletion of a node's old data](super::adoption).
 pub struct Retention {
     pub(super) context: Arc<Context>,
 }
@@ -78,7 +75,7 @@ impl Retention {
         });
     }
 
-    /// How long a block that is held stays after its last use.
+    /// How long a block stays at most after its last use, unless somebody renews it.
     pub fn expiry(&self) -> Duration {
         self.context.tree.expiry
     }
@@ -90,99 +87,6 @@ impl Retention {
             .exists()
             .then(|| self.context.tree.read(|tables| tables.blocks().last_published()))
             .transpose()
-    }
-
-    /// Prepares a change of the Raft voters, so that a quorum of the new `voters` will have each block.
-    ///
-    /// It stores them in the tree, and from then on writers on all nodes also send each block to a quorum of them.
-    /// Returns the [`Self::last_published`] of that moment. The new voters have to fetch the blocks up to that number
-    /// themselves.
-    pub async fn announce_voters(&self, voters: &BTreeSet<NodeId>) -> Result<Option<i64>> {
-        if !self.context.tree.exists() {
-            return Ok(None);
-        }
-        let next = voters.clone();
-        let announce = move |tables: &Tables<'_>| {
-            tables.voters().set(&next).and(tables.blocks().last_published())
-        };
-        self.context.queue.submit(ChangeKind::Small, announce).await.map(Some)
-    }
-
-    /// Undoes [`Self::announce_voters`] for a change that has not happened. Call it with the present `voters` while no
-    /// change is under way.
-    pub async fn withdraw_announced_voters(&self, voters: &BTreeSet<NodeId>) -> Result<()> {
-        if !self.context.tree.exists() {
-            return Ok(());
-        }
-        let announced = self.context.tree.read(|tables| tables.voters().get())?.nodes;
-        if announced.is_empty() || announced == *voters {
-            return Ok(());
-        }
-        let voters = voters.clone();
-        self.context
-            .queue
-            .submit(ChangeKind::Small, move |tables| tables.voters().set(&voters))
-            .await
-    }
-
-    /// Forces all blocks that were sent, and that no file uses yet, to be sent again before a file may use them.
-    ///
-    /// One of two nodes can work alone by borrowing the vote of a witness, which stores no data. Call this before the
-    /// node returns that vote, because a block from that time may have reached this node only.
-    pub async fn outdate_sent_blocks(&self) -> Result<()> {
-        if !self.context.tree.exists() {
-            return Ok(());
-        }
-        // A sent block is valid only for the serial number that the set of voters had at that time.
-        self.context
-            .queue
-            .submit(ChangeKind::Small, |tables| tables.voters().start_new_voter_set())
-            .await
-    }
-
-    /// Rescues blocks from old data that is about to be deleted. When this node's history diverged from the cluster's,
-    /// its data was moved aside under this `id`. The present tree may use some of the same blocks, and those are taken
-    /// over.
-    ///
-    /// If that data has blocks, this needs a quorum, because a node that has just joined does not know yet which ones
-    /// are in use. It has to run on the node's runtime.
-    pub async fn adopt_blocks(&self, id: String) -> Result<()> {
-        let tree = Arc::clone(&self.context.tree);
-        let old_stores =
-            self.context.slow_pool.try_run(move || Ok(tree.blocks.store.asides()?)).await?;
-        let Some((_, old_store)) = old_stores.into_iter().find(|(old_id, _)| *old_id == id) else {
-            return Ok(());
-        };
-        // Catch up with the cluster, so that the tree lists all blocks that are in use.
-        let databases = &self.context.tree.databases;
-        let timeout = databases.cluster().settings().stall_timeout();
-        databases
-            .visibility()
-            .barrier(timeout)
-            .await
-            .map_err(|error| TransferError::Unavailable(error.to_string()))?;
-        let tree = Arc::clone(&self.context.tree);
-        self.context
-            .slow_pool
-            .try_run(move || {
-                let mut bytes = 0;
-                for (_, block) in
-                    tree.read(|tables| tables.blocks().with_ids(0..BlockId::MAX, i64::MAX))?
-                {
-                    if tree.blocks.store.adopt(&old_store, &block)? {
-                        bytes += block.bytes;
-                    }
-                }
-                if bytes > 0 {
-                    tracing::info!(
-                        id,
-                        bytes,
-                        "blocks that were set aside are in use, and are kept"
-                    );
-                }
-                Ok(())
-            })
-            .await
     }
 }
 

@@ -1,8 +1,8 @@
 //! Slows writers down while they replace content faster than the disks get its space back.
 //!
-//! Replaced content *waits* on the disk until it expires, by default for two minutes, because other nodes may still
+//! Replaced content stays on the disk until it expires, by default for two minutes, because other nodes may still
 //! read it. A program that keeps rewriting a large file could fill the disk that way. So a periodic job compares the
-//! waiting bytes with the free room ([`Tree::adjust_throttle`]), and each write first waits for its turn
+//! expiring bytes with the free room ([`Tree::adjust_throttle`]), and each write first waits for its turn
 //! ([`Tree::wait_for_throttle`]). [`Tree`] is the replicated database of all ordinary files.
 
 use std::time::{Duration, Instant};
@@ -39,23 +39,23 @@ pub struct WriteThrottle {
     peak: Mutex<Option<Peak>>,
 }
 
-/// Returns the rate at which the room lasts until the waiting content has expired, or `None` for no limit.
+/// Returns the rate at which the room lasts until the replaced content has expired, or `None` for no limit.
 ///
-/// There is a limit only if more content waits for its expiry than there is room. A disk that is simply full slows
+/// There is a limit only if more content is about to expire than there is room. A disk that is simply full slows
 /// nobody down: the write fails.
-fn bytes_a_second(waiting_bytes: u64, room_bytes: u64, expiry: Duration) -> Option<u64> {
+fn bytes_a_second(expiring_bytes: u64, room_bytes: u64, expiry: Duration) -> Option<u64> {
     let room_bytes = room_bytes.max(ROOM_BYTES_MIN);
-    (waiting_bytes > room_bytes).then(|| room_bytes / expiry.as_secs().max(1))
+    (expiring_bytes > room_bytes).then(|| room_bytes / expiry.as_secs().max(1))
 }
 
 impl WriteThrottle {
-    /// Sets the limit by how much waits for its expiry, and how much room there is.
-    pub fn adjust(&self, waiting_bytes: u64, room_bytes: u64, expiry: Duration) {
+    /// Sets the limit by how much is about to expire, and how much room there is.
+    pub fn adjust(&self, expiring_bytes: u64, room_bytes: u64, expiry: Duration) {
         let mut peak = self.peak.lock();
         // Replace the peak if the new amount is at least as large, or if the peak is old: 10 s with the default expiry.
-        peak.take_if(|peak| peak.bytes <= waiting_bytes || peak.at.elapsed() > expiry / 12);
+        peak.take_if(|peak| peak.bytes <= expiring_bytes || peak.at.elapsed() > expiry / 12);
         let peak_bytes =
-            peak.get_or_insert(Peak { bytes: waiting_bytes, at: Instant::now() }).bytes;
+            peak.get_or_insert(Peak { bytes: expiring_bytes, at: Instant::now() }).bytes;
         self.set(bytes_a_second(peak_bytes, room_bytes, expiry));
     }
 
@@ -99,20 +99,20 @@ impl Tree {
         if !self.exists() {
             return Ok(());
         }
-        let (waiting_bytes, room_bytes) =
-            self.waiting_and_room().inspect_err(|_| self.throttle.lift())?;
-        self.throttle.adjust(waiting_bytes, room_bytes, self.expiry);
+        let (expiring_bytes, room_bytes) =
+            self.expiring_and_room().inspect_err(|_| self.throttle.lift())?;
+        self.throttle.adjust(expiring_bytes, room_bytes, self.expiry);
         Ok(())
     }
 
     /// Returns how many bytes expiry will free, and how many more bytes of content the fullest disk can take.
-    fn waiting_and_room(&self) -> Result<(u64, u64)> {
-        let (waiting_bytes, tree_bytes) = self.read_without_overlay(|tables| {
-            let waiting = tables.unused_rows().replaced_bytes()? + tables.pages().spare_bytes()?;
-            Ok((waiting, tables.pages().bytes()?))
+    fn expiring_and_room(&self) -> Result<(u64, u64)> {
+        let (expiring_bytes, tree_bytes) = self.read_without_overlay(|tables| {
+            let expiring = tables.unused_rows().replaced_bytes()? + tables.pages().spare_bytes()?;
+            Ok((expiring, tables.pages().bytes()?))
         })?;
         let limit = self.size_limit.lock().clone();
-        Ok((waiting_bytes, room_for_content(&self.directory, limit, tree_bytes)?))
+        Ok((expiring_bytes, room_for_content(&self.directory, limit, tree_bytes)?))
     }
 
     /// Waits until the write throttle lets a write of this size proceed.
@@ -133,8 +133,8 @@ mod tests {
 
     #[test]
     fn only_content_that_will_expire_slows_writers_down() {
-        let rate = |waiting_mib: u64, room_mib: u64| {
-            bytes_a_second(waiting_mib << 20, room_mib << 20, Duration::from_secs(128))
+        let rate = |expiring_mib: u64, room_mib: u64| {
+            bytes_a_second(expiring_mib << 20, room_mib << 20, Duration::from_secs(128))
         };
         assert_eq!([rate(0, 0), rate(16, 0), rate(256, 256)], [None; 3]);
         assert_eq!([rate(257, 256), rate(17, 0)], [Some(2 << 20), Some(128 << 10)]);

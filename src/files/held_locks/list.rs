@@ -1,8 +1,11 @@
 //! The list of the file locks of this node's programs, and how it is saved across a restart of the daemon.
 //!
-//! Each [`Locker`] (one lock owner on one file) has a [`Holder`] (the process behind it). A lock is *lost* if the
-//! cluster has freed it, because this node did not renew its *lease* in time. Each change of the list is written to the
-//! data directory at once. The next daemon either resumes the programs' mount, or makes a new one ([`Start`]).
+//! Each [`Locker`] (one lock owner on one file) has a [`Holder`] (the process behind it). The cluster has the same
+//! locks in the *tree*, a replicated database. They have *lapsed* if this node has not renewed its *lease* there in
+//! time, and a lock is *lost* once the cluster has freed it.
+//!
+//! Each change of the list is written to the data directory at once. The next daemon either resumes the programs'
+//! mount, or makes a new one ([`Start`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,14 +22,15 @@ use super::{LeaseTiming, Renewal};
 use crate::state::Start;
 use crate::tables::{FileId, Locker};
 
-/// The files in which [`LockList`] and its lost holders are saved.
+/// The file with the serialized [`LockList`]. Its encoding is fixed, so what that lacks is saved in two further files.
 const HOLDERS_FILE: &str = "locks";
+/// The file with [`LockList::lost`].
 const LOST_FILE: &str = "lost-locks";
-/// The file in which the parent processes of both kinds of holders are saved.
+/// The file with the parent process of each holder, which takes the holder's place when that ends.
 const PARENTS_FILE: &str = "lock-parents";
 
-/// The stored value of [`LockList::renewed`] while the locks need no lease, because all lie in the directories of
-/// applications that this node runs. Such locks are kept valid without commits, by [`LockList::confirmed`].
+/// The value of [`LockList::renewed`] while the locks need no lease, because all lie in the directories of applications
+/// that this node runs. The saved encoding has no other place for that.
 const WITHOUT_LEASE: Duration = Duration::from_secs(1 << 40);
 
 /// The list of the locks of this node's programs, with the state of their lease. Each change is saved at once.
@@ -36,10 +40,11 @@ pub struct LockList {
     pub holders: BTreeMap<Locker, Holder>,
     /// The time of the last renewal, by [`LeaseTiming::clock`], or [`WITHOUT_LEASE`].
     renewed: Duration,
-    /// When this node last found, with a quorum, that its locks need no lease. It changes too often to be saved.
+    /// When this node last found, with a quorum, that its locks need no lease. For such locks, it takes the place of
+    /// `renewed`. It changes too often to be saved.
     #[serde(skip)]
-    pub confirmed: Duration,
-    /// The holders whose locks have ended with the lease. They stay here until their programs release the locks.
+    pub confirmed_at: Duration,
+    /// The holders whose locks are lost, until their programs release them. They are saved in [`LOST_FILE`].
     #[serde(skip)]
     pub lost: BTreeMap<Locker, Holder>,
     /// A counter that rises with each new or lost holder, so that results which depend on the list can be cached.
@@ -98,14 +103,14 @@ impl LockList {
         save_in_place(&directory.join(PARENTS_FILE), &parents);
     }
 
-    /// Notes a renewal of the lease, and the lock that the same transaction has `granted`, if any.
-    pub fn renew(
+    /// Notes a renewal of the lease, and the lock that the same transaction has `acquired`, if any.
+    pub fn note_renewal(
         &mut self,
         Renewal { began, needs_lease }: Renewal,
-        granted: Option<(Locker, Holder)>,
+        acquired: Option<(Locker, Holder)>,
         directory: &Path,
     ) {
-        if let Some((locker, holder)) = granted {
+        if let Some((locker, holder)) = acquired {
             // A locker that had lost its lock has taken it again.
             if self.lost.remove(&locker).is_some() {
                 self.save_lost(directory);
@@ -115,7 +120,7 @@ impl LockList {
             self.generation += 1;
         }
         self.renewed = if needs_lease { began } else { WITHOUT_LEASE };
-        self.confirmed = began;
+        self.confirmed_at = began;
         self.save(directory);
     }
 
@@ -152,20 +157,19 @@ impl LockList {
     }
 
     /// Whether programs have exactly the locks `in_tree`, and no lease has to be renewed for them.
-    pub fn needs_no_commit(&self, in_tree: &BTreeSet<Locker>) -> bool {
+    pub fn matches_tree_without_lease(&self, in_tree: &BTreeSet<Locker>) -> bool {
         self.holders.keys().eq(in_tree) && (in_tree.is_empty() || !self.needs_lease())
     }
 
-    /// Whether the lease has run out, so that other nodes may have freed this node's locks. For locks that need no
-    /// lease, the same time counts from when this node last confirmed that with a quorum.
-    pub fn is_expired(&self, lease: LeaseTiming) -> bool {
-        let last_valid = if self.needs_lease() { self.renewed } else { self.confirmed };
+    /// Whether the last renewal or confirmation is too long ago, so that other nodes may have freed this node's locks.
+    pub fn has_lapsed(&self, lease: LeaseTiming) -> bool {
+        let last_valid = if self.needs_lease() { self.renewed } else { self.confirmed_at };
         (lease.clock)() > last_valid + lease.time
     }
 
-    /// Whether a program has locked this file on the present mount, and the lease has run out.
-    pub fn has_lapsed(&self, file: FileId, lease: LeaseTiming) -> bool {
-        self.is_expired(lease)
+    /// Whether a program has locked this file on the present mount, and that lock has lapsed.
+    pub fn has_lapsed_lock_on(&self, file: FileId, lease: LeaseTiming) -> bool {
+        self.has_lapsed(lease)
             && self
                 .holders
                 .iter()

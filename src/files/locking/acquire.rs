@@ -1,7 +1,8 @@
 //! Takes a file lock for a program, and waits while another lock is in the way.
 //!
 //! A lock is a row of the *tree*, the replicated SQLite database of all ordinary files, so each attempt is one
-//! transaction. A [`Locker`] is one lock owner on one file, and a [`Holder`] is the process behind it.
+//! transaction. It runs through `leases.change_locks`, which also keeps this node's local list of its locks up to date.
+//! A [`Locker`] is one lock owner on one file, and a [`Holder`] is the process behind it.
 //!
 //! Blocking requests are served in order, through two queues:
 //!
@@ -31,7 +32,7 @@ use litefs_py_commit::file_api::WAL_INDEX_IN_USE;
 const PRECEDENCE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A waiter reads the tree's locks again after this time, even if no new transaction has woken it.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(1);
+const CONFLICT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl LockRequest {
     /// Returns the key under which the request is queued.
@@ -52,7 +53,8 @@ impl LockRequest {
 #[derive(Clone, Copy)]
 struct Attempt {
     request: LockRequest,
-    joins_queue: bool,
+    /// The request is a blocking one, and takes its turn in the queues above.
+    waits_in_order: bool,
     /// The attempt skips the first node in the tree's queue, which has left the free lock untaken for too long.
     overtakes: bool,
 }
@@ -95,9 +97,9 @@ impl FileLocks {
             self.write_back_and_publish(&[(locker, present_holder)], thread).await?;
         }
         // A locker that has a lock already does not queue, because the first waiter may be waiting for that very lock.
-        let joins_queue = request.is_blocking && present_holder.is_none();
-        if let Err(error) = self.retry_until_granted(request, joins_queue, pin!(give_up)).await {
-            if joins_queue && error.errno() == libc::EINTR {
+        let waits_in_order = request.is_blocking && present_holder.is_none();
+        if let Err(error) = self.retry_until_granted(request, waits_in_order, pin!(give_up)).await {
+            if waits_in_order && error.errno() == libc::EINTR {
                 // The result is not awaited: a place that stays in the queue is overtaken.
                 drop(self.context.queue.submit(ChangeKind::Small, move |tables| {
                     tables.lock_waiters().leave(request.wanted())
@@ -118,16 +120,16 @@ impl FileLocks {
         self.unlock(is_from_earlier_mount, thread).await
     }
 
-    /// Makes attempts until the lock is granted. `give_up` can only end the waits between them, so a non-blocking
-    /// request gets at least one attempt.
+    /// Makes attempts until the lock is granted. `give_up` can only end the waits between them. For a non-blocking
+    /// request it returns EAGAIN at once or very soon, so such a request ends in the wait after a failed attempt.
     pub(super) async fn retry_until_granted(
         &self,
         request: LockRequest,
-        joins_queue: bool,
+        waits_in_order: bool,
         mut give_up: Pin<&mut impl Future<Output = i32>>,
     ) -> Result<()> {
         let LockRequest { locker, range, kind, .. } = request;
-        let waiter = joins_queue.then(|| self.waiters.join(request.wanted(), request.number));
+        let waiter = waits_in_order.then(|| self.waiters.join(request.wanted(), request.number));
         // Since when the lock has been free, but left to another node that has waited longer.
         let mut free_since: Option<Instant> = None;
         loop {
@@ -135,7 +137,7 @@ impl FileLocks {
                 unless_given_up(give_up.as_mut(), waiter.until_first()).await?;
             }
             let overtakes = free_since.is_some_and(|since| since.elapsed() >= PRECEDENCE_TIMEOUT);
-            let attempt = Attempt { request, joins_queue, overtakes };
+            let attempt = Attempt { request, waits_in_order, overtakes };
             let outcome = self
                 .context
                 .leases
@@ -177,7 +179,7 @@ impl FileLocks {
         let tree = &self.context.tree;
         let mut seen_position = tree.position();
         while tree.read(|tables| tables.locks().conflict(locker, range, kind))?.is_some() {
-            tree.until_changed(seen_position, WATCH_TIMEOUT).await;
+            tree.until_changed(seen_position, CONFLICT_POLL_INTERVAL).await;
             seen_position = tree.position();
         }
         Ok(())
@@ -192,37 +194,37 @@ impl FileLocks {
 fn is_mapped_elsewhere(tables: &Tables<'_>, attempt: &Attempt) -> Result<bool> {
     let LockRequest { locker, range, .. } = attempt.request;
     Ok(range == WAL_INDEX_IN_USE
-        && !attempt.joins_queue
+        && !attempt.waits_in_order
         && tables.entries().get(locker.file)?.is_some_and(|entry| entry.name.ends_with(b"-shm"))
         && tables.locks().is_locked_elsewhere(locker.file, range.start)?)
 }
 
 /// Tries to take the lock within a transaction, and updates this node's place in the tree's queue.
 fn try_in_transaction(tables: &Tables<'_>, attempt: &Attempt) -> Result<LockChange<LockOutcome>> {
-    let Attempt { request, joins_queue, overtakes } = *attempt;
+    let Attempt { request, waits_in_order, overtakes } = *attempt;
     let LockRequest { locker, holder, range, kind, .. } = request;
     let wanted = request.wanted();
     // Requests for shared locks do not queue in the tree.
-    let queues = joins_queue && kind == LockKind::Exclusive;
+    let joins_table_queue = waits_in_order && kind == LockKind::Exclusive;
     let refusal = if is_mapped_elsewhere(tables, attempt)? {
         LockOutcome::MappedElsewhere
     } else if tables.locks().conflict(locker, range, kind)?.is_some() {
         LockOutcome::Conflict
-    } else if queues && !overtakes && tables.lock_waiters().has_earlier(wanted)? {
+    } else if joins_table_queue && !overtakes && tables.lock_waiters().has_earlier(wanted)? {
         LockOutcome::NotOurTurn
     } else {
         tables.locks().lock(locker, holder.pid, range, kind)?;
-        if queues {
+        if joins_table_queue {
             if overtakes {
                 tables.lock_waiters().overtake(wanted)?;
             } else {
                 tables.lock_waiters().leave(wanted)?;
             }
         }
-        return Ok(LockChange { value: LockOutcome::Granted, granted: Some((locker, holder)) });
+        return Ok(LockChange { value: LockOutcome::Granted, acquired: Some((locker, holder)) });
     };
-    if queues {
+    if joins_table_queue {
         tables.lock_waiters().join(wanted)?;
     }
-    Ok(LockChange { value: refusal, granted: None })
+    Ok(LockChange { value: refusal, acquired: None })
 }

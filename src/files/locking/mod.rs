@@ -2,7 +2,7 @@
 //!
 //! A lock is a row of the *tree*, the replicated SQLite database of all ordinary files, so taking or releasing one is a
 //! commit. A [`Locker`] is one lock owner on one file, as the kernel identifies it, and a [`Holder`] is the process
-//! behind it. Each node also lists the locks of its own programs locally, in `leases.held()`. The node must keep
+//! behind it. Each node also lists the locks of its own programs locally, in `leases.local_locks()`. The node must keep
 //! renewing a *lease* on its rows. If it stops, the other nodes delete the rows, and its locks are *lost*.
 //!
 //! What a program writes stays on its node, in the file's *draft*, until the node *publishes* (commits) that draft. So,
@@ -11,8 +11,8 @@
 //! 1. [`FileLocks::lock`] commits the row ([`acquire`]). It then *refreshes* the locked file and the holder's other
 //!    open files, which switches them to their newest versions ([`handover`]).
 //! 2. The holder writes. Each draft notes the locks under which it was written.
-//! 3. [`FileLocks::unlock`] takes the lock off the local list, and publishes those drafts. Only then does `sync_locks`
-//!    delete the row.
+//! 3. [`FileLocks::unlock_matching`] collects what the holder has stored through mappings, takes the lock off the local
+//!    list, and publishes those drafts. Only then does `sync_locks` delete the row.
 
 mod acquire;
 mod handover;
@@ -64,7 +64,8 @@ pub struct FileLocks {
     publisher: Arc<Publisher>,
     cache: Arc<KernelCache>,
     waiters: Waiters,
-    /// Set by [`Self::note_unseen_program`]. The daemon cannot tell which locks such a program works under.
+    /// Whether a program outside the daemon's PID namespace has used the mount. The daemon cannot tell which locks such
+    /// a program works under, and [`problems`] reports that.
     has_unseen_programs: AtomicBool,
 }
 
@@ -90,7 +91,7 @@ impl FileLocks {
 
     /// Returns the lockers of the holders that match `which`, whether those still have their locks or not.
     pub fn lockers(&self, which: impl Fn(&Holder) -> bool) -> BTreeSet<Locker> {
-        self.context.leases.held().lockers(which)
+        self.context.leases.held().held_or_lost_lockers(which)
     }
 
     /// Whether this locker has a lock that is neither released nor lost.
@@ -127,40 +128,43 @@ impl FileLocks {
         request: LockRequest,
         give_up: impl Future<Output = i32>,
     ) -> Result<()> {
-        let LockRequest { locker, holder, range, kind, thread, .. } = request;
+        let LockRequest { locker, thread, .. } = request;
         let is_first_lock = !self.is_holding(locker);
-        // Two machines cannot share a mapped file as memory. A program such as LMDB shows that it is about to rely on
-        // that by a further, non-blocking lock. `check_lock` refuses such a lock if another node shares the file.
         if !is_first_lock && !request.is_blocking {
-            let lock = (locker, range, kind);
-            shared_memory::check_lock(
-                &self.context.open_files,
-                &self.context.notifier,
-                lock,
-                thread,
-            )
-            .await?;
+            self.refuse_use_as_shared_memory(request).await?;
         }
         self.acquire(request, give_up).await?;
-        let refreshed = async {
-            if is_first_lock {
-                // For the check above, note whether a program on another node had a shared lock on the file first.
-                shared_memory::note_lock(
-                    &self.context.tree,
-                    &self.context.open_files,
-                    self.context.leases.held(),
-                    locker,
-                    holder,
-                )?;
-            }
-            self.refresh_files_of(locker, holder).await
-        }
-        .await;
+        let prepared = self.prepare_files(request, is_first_lock).await;
         // The program is about to get an error, so it would never release the lock.
-        if refreshed.is_err() && is_first_lock {
+        if prepared.is_err() && is_first_lock {
             self.unlock(|other, _| *other == locker, thread).await?;
         }
-        refreshed
+        prepared
+    }
+
+    /// Two machines cannot share a mapped file as memory. Before a program such as LMDB relies on that, it takes a
+    /// second, non-blocking lock. This refuses that lock if a program on another node had the file first.
+    async fn refuse_use_as_shared_memory(&self, request: LockRequest) -> Result<()> {
+        let LockRequest { locker, range, kind, thread, .. } = request;
+        let (open_files, notifier) = (&self.context.open_files, &self.context.notifier);
+        shared_memory::check_reader_registration(
+            open_files,
+            notifier,
+            (locker, range, kind),
+            thread,
+        )
+        .await
+    }
+
+    /// Refreshes the files of a holder that has just got a lock. After its first lock on the file, this also notes
+    /// whether a program on another node had the file first, for [`Self::refuse_use_as_shared_memory`].
+    async fn prepare_files(&self, request: LockRequest, is_first_lock: bool) -> Result<()> {
+        let LockRequest { locker, holder, .. } = request;
+        if is_first_lock {
+            let Context { tree, open_files, leases, .. } = &*self.context;
+            shared_memory::note_first_lock(tree, open_files, leases.held(), locker, holder)?;
+        }
+        self.refresh_files_of(locker, holder).await
     }
 
     /// Like [`Self::lock`], for an `flock` on a directory. It updates only the kernel's cached names and attributes.
@@ -189,11 +193,11 @@ impl FileLocks {
             thread: held.pid,
         };
         let give_up_at_once = pin!(async { libc::EAGAIN });
-        let joins_queue = false;
-        self.retry_until_granted(request, joins_queue, give_up_at_once).await
+        let waits_in_order = false;
+        self.retry_until_granted(request, waits_in_order, give_up_at_once).await
     }
 
-    /// Releases a range of a locker's `fcntl` locks. If no lock would remain, that is a full [`Self::unlock`].
+    /// Releases a range of a locker's `fcntl` locks. If no lock would remain, it calls [`Self::unlock_matching`].
     pub async fn unlock_range(&self, locker: Locker, range: ByteRange, thread: u32) -> Result<()> {
         let holder = self.context.leases.held().holder(locker);
         let keeps_some = |tables: &Tables<'_>| tables.locks().has_lock_outside(locker, range);
@@ -203,13 +207,14 @@ impl FileLocks {
             _ => return self.unlock(|other, _| *other == locker, thread).await,
         };
         self.write_back_and_publish(&[(locker, holder)], thread).await?;
-        // The locker's ranges may have changed since the read above, so the transaction checks them again.
+        // The locker's ranges may have changed since the read above, so the transaction checks them again. Its value
+        // says whether it has released the range.
         let release_range = move |tables: &Tables<'_>| {
-            let keeps_some = tables.locks().has_lock_outside(locker, range)?;
-            if keeps_some {
-                tables.locks().lock(locker, holder.pid, range, LockKind::Unlock)?;
+            if !tables.locks().has_lock_outside(locker, range)? {
+                return Ok(LockChange { value: false, acquired: None });
             }
-            Ok(LockChange { value: keeps_some, granted: None })
+            tables.locks().lock(locker, holder.pid, range, LockKind::Unlock)?;
+            Ok(LockChange { value: true, acquired: None })
         };
         let has_released_range = self
             .context
@@ -225,12 +230,13 @@ impl FileLocks {
 
     /// Releases all locks that match `which`, and publishes what was written under them. An error means that some of
     /// that is not published yet. The locks then stay in the tree until it is, or until the lease ends.
+    // RENAME unlock -> unlock_matching
     pub async fn unlock(
         &self,
         which: impl Fn(&Locker, &Holder) -> bool,
         thread: u32,
     ) -> Result<()> {
-        let locks = self.context.leases.held().holders(&which);
+        let locks = self.context.leases.held().held_matching(&which);
         let written_back =
             if locks.is_empty() { Ok(()) } else { self.write_back_mappings(&locks).await };
         // This changes only the local list. It also removes lost locks, which `locks` does not include.

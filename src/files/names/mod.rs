@@ -4,8 +4,9 @@
 //! here is a closure over the tree's [`Tables`], which `recorder.change` runs on the newest tree and replicates. The
 //! closure may run more than once, and repeats the kernel's checks, because each kernel knows only its own node's view.
 //!
-//! The SQLite databases of programs are stored outside the tree. A database hides the entry of its path, and those of
-//! its *companions* (`-wal`, `-shm`, `-journal`). [`Found`] says which of these a name stands for.
+//! The SQLite databases of programs are stored outside the tree, but each has an empty entry there for its permissions
+//! and times. A database hides that entry, and those of its *companions* (`-wal`, `-shm`, `-journal`). [`Found`] says
+//! which of these a name stands for.
 //!
 //! # Rules
 //!
@@ -56,7 +57,9 @@ type ListedName = (Vec<u8>, FileId, u32);
 /// Answers the calls on the names in directories.
 pub struct Names {
     context: Arc<Context>,
+    /// Commits the writes to a file before it is renamed.
     publisher: Arc<Publisher>,
+    /// Turns a database into an ordinary file before it is renamed.
     to_file: Arc<ToFile>,
 }
 
@@ -83,6 +86,7 @@ impl Names {
     ///
     /// A database is deleted separately from the empty entry that it hides, and this node's tree may lag. So this first
     /// waits until the tree has caught up with any deletion at this path, or the name would show as an empty file.
+    // RENAME look_up -> find_for_kernel
     pub async fn look_up(&self, parent: FileId, name: &[u8]) -> Result<(Found, Revision)> {
         let databases = &self.context.tree.databases;
         loop {
@@ -102,7 +106,7 @@ impl Names {
         find_at(&self.context.tree, path, || self.context.tree.child(parent, name))
     }
 
-    /// Returns the databases in a directory, without those further below. Most of them have an entry, too.
+    /// Returns the databases in a directory, without those further below. An imported one may have no entry yet.
     pub fn databases_in(&self, directory: FileId) -> Result<Vec<DatabaseName>> {
         let path = self.context.tree.path(directory)?;
         let mut databases = self.context.tree.databases_below(&path)?;
@@ -111,7 +115,7 @@ impl Names {
     }
 
     /// Returns the name that sorts last in a directory, or an empty name if there is none. It is the `last` for
-    /// [`Self::list`].
+    /// [`Self::list`], with which a listing ends even while programs keep adding names.
     pub fn last_name(&self, directory: FileId) -> Result<Vec<u8>> {
         self.context.tree.read(|tables| tables.entries().last_name(directory))
     }
@@ -154,13 +158,15 @@ impl Names {
     }
 
     /// Returns the row that each of these names of a directory has now. A hard link gives its own row, not its file's.
+    // RENAME entries_named -> rows_of_names
     pub fn entries_named(&self, directory: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         self.context.tree.read(|tables| {
-            names.iter().map(|name| tables.entries().row_named(directory, name)).collect()
+            names.iter().map(|name| tables.entries().child_row(directory, name)).collect()
         })
     }
 
     /// Returns the id and the mode of the file that has each of these names, following hard links.
+    // RENAME files_named -> files_of_names
     pub fn files_named(
         &self,
         directory: FileId,
@@ -210,6 +216,7 @@ impl Names {
                 .ok_or(Errno(libc::ENOENT))?;
             remove_entry(tables, &entry, expected).map(|()| file_if_last_link(&entry))
         };
+        // Unlike `NewName`, a `Small` change needs no free disk space.
         let removed_file = self
             .context
             .recorder

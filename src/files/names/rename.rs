@@ -34,8 +34,7 @@ use litefs_py_commit::IgnoredPrograms;
 pub enum RenameMode {
     Replace,
     NoReplace,
-    /// The request is needed because the kernel resends it after a restart of the daemon, which must not swap the names
-    /// back.
+    /// Swaps the two names. The id of the request keeps a resent one from swapping them back.
     Exchange(RequestId),
 }
 
@@ -63,8 +62,9 @@ impl Names {
             .change(ChangeScope::new(&[from_parent, to_parent], ChangeKind::Small), rename)
             .await?;
         if leaves_private_directory {
-            // The kernel caches names in such a directory for longer, and moves its cache along with the name. So this
-            // node holds back later changes of the tree until that cache has expired.
+            // The kernel caches names in such a directory for longer, and moves its cache along with the name. Other
+            // nodes can change that name from now on, so this node holds back later changes of the tree until that
+            // cache has expired.
             self.context.tree.databases.cluster().delay_tree_for_kernel_cache();
         }
         if let Some(file) = replaced_file {
@@ -93,9 +93,9 @@ impl Names {
         (thread, process): (u32, u32),
     ) -> Result<()> {
         let mut databases = Vec::new();
-        // The suffixes of the files beside a database that the caller is moving. The conversion has to leave such files
-        // behind, or the rename would not find them.
-        let mut companions: &[&str] = &[];
+        // If the caller moves a file beside a database, the conversion has to make an ordinary file with that suffix, or
+        // the rename would not find it.
+        let mut suffixes_to_keep: &[&str] = &[];
         // What has the name `from` always moves. What has the name `to` moves in an exchange, and is otherwise
         // replaced.
         for ((parent, name), is_moved) in
@@ -116,16 +116,19 @@ impl Names {
                         self.context.tree.databases_below(&self.context.tree.path(entry.id)?)?,
                     );
                 }
-                Found::Database(database) if is_moved => databases.push(database),
                 // A database's `-pos` file is virtual, and gives way to an ordinary file of that name.
                 Found::Entry(_) | Found::Nothing | Found::Companion(_, POS_SUFFIX) => {}
                 Found::Database(database) => {
-                    self.to_file.check_unused(&database, IgnoredPrograms::Nobody).await?;
+                    // A database that is replaced must not be open, not even in the calling process.
+                    if !is_moved {
+                        self.to_file.check_unused(&database, IgnoredPrograms::Nobody).await?;
+                    }
                     databases.push(database);
                 }
                 Found::Companion(database, suffix) => {
                     if is_moved {
-                        companions =
+                        // A database in WAL mode has both of the other two, and the caller may move each.
+                        suffixes_to_keep =
                             if suffix == "-journal" { &["-journal"] } else { &["-wal", "-shm"] };
                     }
                     self.to_file.check_unused(&database, IgnoredPrograms::Nobody).await?;
@@ -134,7 +137,7 @@ impl Names {
             }
         }
         self.to_file
-            .turn_into_files(&databases, IgnoredPrograms::Process(process), companions)
+            .turn_into_files(&databases, IgnoredPrograms::Process(process), suffixes_to_keep)
             .await
     }
 }
@@ -147,6 +150,7 @@ fn rename_in(
     to: &Name,
     how: RenameMode,
 ) -> Result<Option<FileId>> {
+    // Each error number is for a directory that has databases below it.
     let source = find_removable(tree, tables, from.parent, &from.name, libc::EBUSY)?
         .ok_or(Errno(libc::ENOENT))?;
     let target = find_removable(tree, tables, to.parent, &to.name, libc::ENOTEMPTY)?;
@@ -161,8 +165,8 @@ fn rename_in(
         (RenameMode::Exchange(request), target) => {
             let target = target.ok_or(Errno(libc::ENOENT))?;
             tree.check_move(tables, &target, &Name::from_entry(&source))?;
-            // An exchange stores the request's stamp in the entry that it moves to the name `to`, so that a resent
-            // request finds its work done.
+            // An exchange stores a *stamp*, a number that identifies the request, in the entry that it moves to the
+            // name `to`. So a resent request finds its work done.
             let stamp = stamp_of(tree, request);
             let is_done_already = request.is_resent && target.stamp == stamp;
             if !is_done_already {

@@ -1,25 +1,27 @@
-//! Upgrades ("raises") an old tree, the SQLite database of all ordinary files, to the newest format.
+//! Upgrades an old tree, the SQLite database of all ordinary files, to the newest format.
 //!
 //! The rows of the formats 1 and 2 mean the same as in the newest one, so these formats only lack tables: format 1
-//! those for blocks, and both those for patches. A node calls [`raise`] at the start of each transaction, so the
-//! upgrade is stored with its next commit. A read-only copy from a backup gets temporary tables ([`view_as_current_schema`]).
+//! those for blocks, and both those for patches. A node calls [`upgrade`] at the start of each transaction, so the
+//! result is stored with its next commit. A read-only copy from a backup gets temporary tables instead
+//! ([`view_as_current_schema`]).
 
 use rusqlite::Connection;
 
 use crate::error::Result;
 use crate::tables::schema::{BLOCKS, FORMAT, MARKS_AND_WAITERS, PATCHES, format_of};
 
-/// Returns the statements that raise a tree of this format.
-fn raising(format: u32) -> String {
+/// Returns the statements that add the tables which a reader of this format lacks.
+fn upgrade_statements(format: u32) -> String {
     let blocks = if format == 1 { BLOCKS } else { "" };
     format!("{blocks}{PATCHES}UPDATE totals SET format = {FORMAT};")
 }
 
-/// Gives the tree the newest format, in the open transaction.
-pub fn raise(sql: &Connection) -> Result<()> {
+/// Gives the tree the newest format, in the open transaction. That includes `MARKS_AND_WAITERS`, which only a running
+/// node needs.
+pub fn upgrade(sql: &Connection) -> Result<()> {
     match format_of(sql)? {
         FORMAT => Ok(()),
-        format => Ok(sql.execute_batch(&(raising(format) + MARKS_AND_WAITERS))?),
+        format => Ok(sql.execute_batch(&(upgrade_statements(format) + MARKS_AND_WAITERS))?),
     }
 }
 
@@ -30,17 +32,19 @@ pub fn view_as_current_schema(sql: &Connection) -> Result<()> {
     if format == FORMAT {
         return Ok(());
     }
+    // The upgrade writes the number of the format into `totals`, so that table needs a copy.
     sql.execute_batch(
         "PRAGMA temp_store = MEMORY; CREATE TEMP TABLE totals AS SELECT * FROM main.totals",
     )?;
     if format == 1 {
-        // Without the index of hard links, each entry that is read would take a scan of all.
+        // `BLOCKS` creates the index of hard links, without which each entry that is read would take a scan of all.
+        // Only a temporary table can get a temporary index, so `entries` needs a copy too.
         let query = "SELECT sql FROM sqlite_schema WHERE name = 'entries'";
         let entries: String = sql.query_row(query, [], |row| row.get(0))?;
         sql.execute_batch(&temporary(&entries))?;
         sql.execute_batch("INSERT INTO temp.entries SELECT * FROM main.entries")?;
     }
-    Ok(sql.execute_batch(&temporary(&raising(format)))?)
+    Ok(sql.execute_batch(&temporary(&upgrade_statements(format)))?)
 }
 
 /// Rewrites statements so that they create temporary tables.
@@ -102,8 +106,8 @@ mod tests {
             let before = read();
             assert!(before.len() > 2 && TreeCopy::used_blocks(&path).unwrap().is_empty());
             assert_eq!(format_of(&sql).unwrap(), format, "reading a copy does not change it");
-            raise(&sql).unwrap();
-            raise(&sql).unwrap();
+            upgrade(&sql).unwrap();
+            upgrade(&sql).unwrap();
             assert_eq!((format_of(&sql).unwrap(), tables_of(&sql)), (FORMAT, tables_of(&tree())));
             assert_eq!(read(), before);
         }
@@ -113,7 +117,7 @@ mod tests {
     fn a_tree_that_began_in_format_one_has_files_to_pack_and_shrinks_only_after_a_rebuild() {
         let directory = tempfile::tempdir().unwrap();
         let sql = old_tree(&directory.path().join("tree"), 1);
-        raise(&sql).unwrap();
+        upgrade(&sql).unwrap();
         let tables = on(&sql, 1, 0);
         assert!(tables.loose_files().unexamined_up_to().unwrap() > 0);
         tables.transaction().begin().unwrap();
@@ -126,7 +130,7 @@ mod tests {
     fn a_later_format_is_refused() {
         let sql = tree();
         sql.execute_batch("UPDATE totals SET format = format + 1").unwrap();
-        assert_eq!(raise(&sql).unwrap_err().errno(), libc::EIO);
+        assert_eq!(upgrade(&sql).unwrap_err().errno(), libc::EIO);
         assert!(view_as_current_schema(&sql).is_err());
     }
 }

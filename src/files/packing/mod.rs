@@ -1,13 +1,15 @@
 //! Moves the content of large files out of the tree and into blocks, in a background job of the leader.
 //!
-//! The *tree* is the replicated SQLite database of all ordinary files. A file consists of *ranges* of 4 MiB, and these
-//! of *pieces* of 64 KiB. A range that is written at once becomes a *block*, an immutable file beside the tree. But
-//! appends and small writes are stored in the tree, as pieces or as *patches* (the differences from another piece). So
-//! a log that grows line by line would end up in the tree completely.
+//! A file is a list of ids, one for each *piece* of 64 KiB, and 64 pieces make a *range* of 4 MiB. A range that is
+//! written at once becomes a *block*, an immutable file on each node's disk, and its ids point into that block.
 //!
-//! A range with too much content in the tree is *loose*, and the table `loose_files` lists the files that have one.
-//! [`Packer::pack`] *packs* them: it reads each loose range, sends it to a quorum as a block, and points the file at
-//! that block. The old pieces are then unused, and *expire*: they are deleted a little later.
+//! But appends and small writes are stored in the *tree*, the replicated SQLite database of all ordinary files, as
+//! whole pieces or as *patches* (the differences from another piece). So a log that grows line by line would end up in
+//! the tree completely.
+//!
+//! A range is *loose* if, roughly, more than a quarter of it lies outside its block ([`is_loose`]). The table
+//! `loose_files` lists the files that have one. [`Packer::pack`] *packs* them: it reads each loose range, sends it to a
+//! quorum as a block, and points the file at that block. The old pieces then *expire*: they are deleted a little later.
 //!
 //! # Rules
 //!
@@ -97,7 +99,7 @@ impl Packer {
         if !self.context.tree.leads() || !self.context.tree.exists() {
             return Ok(());
         }
-        self.list_old_loose_files()?;
+        self.register_loose_files_of_old_releases()?;
         let mut previous_file = 0;
         let mut failure = None;
         while let Some(file) =
@@ -133,24 +135,13 @@ impl Packer {
             let (size, pieces) = size_and_pieces.unwrap_or_default();
             let ranges = pieces.chunks(RANGE_PIECES).enumerate().skip(next_range);
             let batch: Vec<_> =
-                ranges.filter(|(_, range)| is_loose(range)).take(WINDOW_RANGES).collect();
+                ranges.filter(|(_, ids)| is_loose(ids)).take(WINDOW_RANGES).collect();
             let Some((last_range, _)) = batch.last() else { break };
             next_range = last_range + 1;
             if !self.context.tree.leads() || self.context.tree.is_stopped() {
                 return Err(FileError::stopping());
             }
-            // Begin to send all blocks of the batch, and only then wait for each.
-            let mut uploads = Vec::new();
-            for (range, old) in batch {
-                let ids = old.to_vec();
-                let len = BLOCK_BYTES.min(size - range as u64 * BLOCK_BYTES);
-                let task = self.context.sender.start_block(move |tree| read_range(tree, &ids, len));
-                uploads.push((range, old.to_vec(), task));
-            }
-            let mut packed = Vec::new();
-            for (range, old, task) in uploads {
-                packed.push(PackedRange { range, old, block: block_on(until_sent(task))? });
-            }
+            let packed = self.upload_batch(batch, size)?;
             let replace = move |tables: &Tables<'_>| replace_ranges(tables, file, &packed);
             block_on(self.context.queue.submit(ChangeKind::Small, replace))?;
         }
@@ -159,6 +150,23 @@ impl Packer {
                 .queue
                 .submit(ChangeKind::Small, move |tables| tables.loose_files().note_packed(file)),
         )
+    }
+
+    /// Sends ranges of a file of `size` bytes as blocks. Each is given as its index and its pieces.
+    fn upload_batch(&self, batch: Vec<(usize, &[PieceId])>, size: u64) -> Result<Vec<PackedRange>> {
+        // Begin to send all blocks, and only then wait for each.
+        let mut uploads = Vec::new();
+        for (range, old) in batch {
+            let ids = old.to_vec();
+            let len = BLOCK_BYTES.min(size - range as u64 * BLOCK_BYTES);
+            let task = self.context.sender.start_block(move |tree| read_range(tree, &ids, len));
+            uploads.push((range, old.to_vec(), task));
+        }
+        let mut packed = Vec::new();
+        for (range, old, task) in uploads {
+            packed.push(PackedRange { range, old, block: block_on(until_sent(task))? });
+        }
+        Ok(packed)
     }
 }
 

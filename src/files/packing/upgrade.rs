@@ -16,7 +16,7 @@ const REBUILD_BYTES_MAX: u64 = 512 << 20;
 
 impl Packer {
     /// Lists the loose files of format 1, which are not in `loose_files` yet. Each transaction examines some of them.
-    pub(super) fn list_old_loose_files(&self) -> Result<()> {
+    pub(super) fn register_loose_files_of_old_releases(&self) -> Result<()> {
         block_on(self.store_newest_format())?;
         while self.context.tree.read(|tables| tables.loose_files().unexamined_up_to())? > 0 {
             block_on(

@@ -2,7 +2,8 @@
 //!
 //! A file consists of *ranges* of 4 MiB, and these of *pieces* of 64 KiB. A range is sent to a quorum as one *block*.
 //! [`Sender::start_full_ranges`] does that in the background while the program still writes. [`Sender::upload_rest`]
-//! sends all that remains, and waits for it.
+//! sends all that remains, and waits for it. Pieces that are too few for a block go into transactions of their own
+//! instead, and the last of them are left to the commit, in an [`Upload`].
 //!
 //! A changed piece has the id [`LOCAL`] in `draft.pieces` until the commit. `draft.sent` says how far it has got:
 //!
@@ -51,6 +52,7 @@ impl Sender {
                 unsent == RANGE_PIECES && !draft.sent.is_sending(range)
             };
             if is_ready {
+                // Make room for this range, so that the writer is never more than the window ahead.
                 self.wait_for_ranges(open, WINDOW_RANGES - 1).await?;
                 self.start_range(open, range, SendPhase::WhileWriting);
             }
@@ -66,8 +68,8 @@ impl Sender {
         // After a failure, drop the ranges that are still on their way, so that a later attempt does not get their
         // errors.
         open.draft.lock().sent.sending.clear();
-        // A writer waits here whenever `unsent_bytes` is large. So the count starts again even after a failure,
-        // or each further write would repeat the attempt.
+        // `unsent_bytes` paces the writer, which waits here whenever it is large. So it starts again at zero even after
+        // a failure, or each further write would repeat the attempt.
         if let Err(error) = ranges_sent {
             open.draft.lock().sent.unsent_bytes = 0;
             return Err(error);
@@ -79,6 +81,7 @@ impl Sender {
         };
         let read = |offset| open.draft.lock().read(&self.tree, offset, PIECE_BYTES);
         let note_stored = |index, id| _ = open.draft.lock().sent.pieces.insert(index, id);
+        // This stores all but the last few of the pieces that no block has, and reads those into the result.
         self.store_pieces(upload, read, note_stored).await
     }
 
@@ -112,6 +115,7 @@ impl Sender {
             let (tree, open) = (Arc::clone(&self.tree), Arc::clone(open));
             let copy = move || open.draft.lock().copy_overwritten(&tree);
             if let Err(error) = self.tree.block_pool.run(copy).await? {
+                // The error may name a missing block. Any other error, or the same block again, ends the loop.
                 self.tree.fetch_missing(error, &mut fetched).await?;
             }
         }

@@ -31,7 +31,7 @@ use crate::tables::{PIECE_BYTES, Piece, PieceId, Tables};
 use crate::tree::Tree;
 use litefs_py_blocks::{BlockId, Content};
 
-/// A writer waits while this many ranges of its file are being sent.
+/// How many ranges of one file the callers of [`Sender::start_block`] send at the same time.
 pub const WINDOW_RANGES: usize = 4;
 
 /// How many blocks are sent at the same time. Each one is in memory meanwhile.
@@ -93,28 +93,29 @@ impl Sender {
         let register = move |tables: &Tables<'_>| {
             let (block, is_new) = tables.blocks().register(sha256, bytes)?;
             if !is_new {
-                // The last file that uses the block may be about to give it up. Keep it from being deleted early.
+                // The last file that uses the block may be about to give it up. This keeps it from being deleted early.
                 tree.holds.note_reused(block.id);
             }
             Ok(((block, is_new), tables.voters().get()?))
         };
         // The block itself is not in the transaction, so that adds 0 bytes of content to the tree.
-        let ((block, is_new), next_voters) =
+        let ((block, is_new), recorded_voters) =
             self.queue.submit(ChangeKind::Content(0), register).await?;
         let databases = Arc::clone(&self.tree.databases);
         let others = databases.cluster().others();
-        // Before the Raft voters change, the leader stores the future ones in the tree, as `next_voters`. While a
-        // change is under way, the block needs a quorum of both sets. Whether one is, is decided only once: if the
-        // voters change again during the upload, `next_voters` are former voters, which may never answer.
-        let is_changing = !next_voters.nodes.is_empty()
-            && next_voters.nodes != databases.cluster().quorum_set().voters();
+        // Before the Raft voters change, the leader records the future ones in the tree. While those differ from the
+        // present ones, the block needs a quorum of both sets. This is decided only once, because after a further
+        // change the recorded voters would be former ones, which may never answer.
+        let are_voters_changing = !recorded_voters.nodes.is_empty()
+            && recorded_voters.nodes != databases.cluster().quorum_set().voters();
         let quorum_source = Arc::clone(&databases);
         let required_voters = move || {
-            let mut voters = quorum_source.cluster().write_quorum_set();
-            if is_changing {
-                voters.join(next_voters.nodes.clone());
+            // These are the present voters, or only this node while it works alone with the vote of a witness.
+            let mut quorums = quorum_source.cluster().write_quorum_set();
+            if are_voters_changing {
+                quorums.join(recorded_voters.nodes.clone());
             }
-            voters
+            quorums
         };
         let retry_time = databases.cluster().settings().stall_timeout();
         let is_hopeless = move || !databases.cluster().has_recent_quorum();
@@ -122,12 +123,13 @@ impl Sender {
             .blocks
             .replicate((block, content, is_new), others, required_voters, retry_time, is_hopeless)
             .await?;
-        // Each new set of voters in the tree gets a new number. Publishing fails if that has changed by then.
-        Ok(SentBlock { id: block.id, voter_set_id: next_voters.number })
+        // Each new set of voters in the tree gets a new version. Publishing fails if that has changed by then.
+        Ok(SentBlock { id: block.id, voter_set_id: recorded_voters.number })
     }
 
     /// Postpones the expiry of those among these blocks that no file uses.
     pub async fn renew_blocks(&self, blocks: BTreeSet<BlockId>) -> Result<()> {
+        // Until the renewal is committed, this node must not agree to their early deletion.
         for block in &blocks {
             self.tree.holds.note_reused(*block);
         }
@@ -171,7 +173,8 @@ impl Sender {
     }
 }
 
-/// Returns the upload of these pieces, with the ids of those that were sent in place of [`LOCAL`].
+/// Returns the start of an [`Upload`]: these pieces, with the ids of those that were sent in place of [`LOCAL`].
+/// [`Sender::store_pieces`] then reads the content of the others.
 fn upload_of(mut pieces: Vec<PieceId>, sent: &SentParts) -> Upload {
     for (index, id) in &sent.pieces {
         pieces[*index] = *id;

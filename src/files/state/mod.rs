@@ -5,7 +5,8 @@
 //!
 //! - A *draft* holds the writes to an open file, until it is *published* (committed as the file's next version).
 //! - A *record* describes a change in the directory of an *application*, a service that the cluster runs on one node at
-//!   a time. That node applies it at once, and replicates it without a transaction of the tree.
+//!   a time. That node applies it at once, and sends it to the Raft log for the others to replay, which is cheaper than
+//!   a transaction of the tree.
 //!
 //! [`requests`] has the few methods that the node and the mount call on `Files` itself.
 
@@ -78,8 +79,8 @@ pub enum Start {
 ///
 /// # Life cycle
 ///
-/// 1. The node [loads](Self::load) it before the mount, with the drafts, locks and records of the previous daemon. From
-///    then on changes of the tree are committed.
+/// 1. The node [loads](Self::load) it before the mount, with the drafts, locks and records of the previous daemon. That
+///    starts the thread which commits changes of the tree, so they work before there is a mount.
 /// 2. The mount [attaches](Notifier::attach) the kernel, and then the node [starts](Self::start) the background jobs.
 /// 3. Before an orderly unmount, the node calls [`Writeback::publish_all`]. Drafts that cannot be published stay in
 ///    the data directory for the next daemon.
@@ -155,18 +156,17 @@ fn empty_scratch(tree: &Tree) -> io::Result<()> {
     fs::create_dir_all(tree.scratch())
 }
 
-/// Holds back the records that followed SQLite commits which a reboot has destroyed. They must never take effect
-/// without those commits, and count as lost when the application's run ends.
+/// An application's SQLite commits may return before a quorum has them. They then survive a restart of the daemon,
+/// which inherits them, but not a reboot. The records that came after such a commit must never take effect without it.
 ///
-/// An application's commits may return before a quorum has them. They then survive a restart of the daemon, which
-/// inherits them, but not a reboot. An `epoch` is one run of an application.
-fn hold_back_records_after_lost_commits(
-    records: &OwnRecords,
-    databases: &AllDatabases,
-    start: Start,
-) {
+/// So after a reboot, this *strands* those records: they are held back, and count as lost when the application's run
+/// (its `epoch`) ends.
+fn strand_records_after_reboot(records: &OwnRecords, databases: &AllDatabases, start: Start) {
     let pending_commits = databases.cluster().pending();
-    records.strand(|epoch| start == Start::NewMount && !pending_commits.has_inherited(epoch));
+    // A reboot ends the mount, and leaves nothing to inherit.
+    let may_have_lost_commits =
+        |epoch| start == Start::NewMount && !pending_commits.has_inherited(epoch);
+    records.strand(may_have_lost_commits);
 }
 
 impl Files {
@@ -186,7 +186,7 @@ impl Files {
         let open_files = Arc::new(OpenFiles::load(&directory, start)?);
         old_formats::remove_leftovers(&directory);
         let own_records = OwnRecords::load(&directory)?;
-        hold_back_records_after_lost_commits(&own_records, &databases, start);
+        strand_records_after_reboot(&own_records, &databases, start);
         // Build the shared services.
         let tree = Arc::new(Tree::new(databases, blocks, directory, expiry, defaults, own_records));
         empty_scratch(&tree)?;

@@ -3,21 +3,23 @@
 //! All files are rows of the *tree*, a replicated SQLite database. Where only one node may write a directory, it
 //! replicates a change as a [record](crate::records), a list of actions that every node applies to its own tree. So an
 //! action carries all ids and numbers that it needs, and reads nothing but the tables. It has the same effect on each
-//! node, even if the tree has changed elsewhere, or the file's content was moved to other storage. The encoding is a
-//! part of the wire format. A record is *lost*, and never takes effect, if its node loses the right to write the
-//! directory before a quorum has it. The content that it wrote is then saved in `lost+found`.
+//! node, even if the tree has changed elsewhere, or the content was moved. The encoding is a part of the wire format.
+//!
+//! A record is *lost*, and never takes effect, if its node loses the right to write the directory before a quorum has
+//! it. The content that it wrote is then saved in `lost+found`. The fields marked "for lost records" serve only that.
 //!
 //! A file's content is a list of *pieces* of 64 KiB. A *stamp* is a number that a request stores in the entry that it
-//! changes. If the request is retried, the stamp shows that the change is made already.
+//! changes, if nothing else would show a retry that the change is made already. The retry itself compares it.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::contents::Contents;
 use super::entries::Entries;
-use super::entry::{Entry, ExpectedKind, FileId, Name, Permissions};
+use super::entry::{Entry, ExpectedKind, FileId, Name};
 use super::layout::{HOLE, PieceId};
 use super::patch::Patch;
+use super::permissions::Permissions;
 use super::pieces::Pieces;
 use super::schema::check_size;
 use super::transaction::Transaction;
@@ -33,8 +35,8 @@ pub enum Action {
     Make { id: FileId, name: Name, permissions: Permissions, target: Vec<u8>, stamp: i64 },
     /// Adds `name` as a hard link to `file`. Each name has a row in the table of entries, and `row` is the new one's id.
     Link { file: FileId, row: FileId, name: Name },
-    /// Removes a name. If this is a file's last name, `last_of` is the file's id, so that its content is not saved if
-    /// the record is lost. Applying the action ignores that field.
+    /// Removes a name. For lost records, `last_of` is the file's id if this is its last name: what earlier lost records
+    /// wrote to that file need not be saved.
     Remove { name: Name, expected: ExpectedKind, last_of: Option<FileId> },
     /// Renames an entry. The new name must be free.
     Rename { from: Name, to: Name },
@@ -77,10 +79,9 @@ impl NewAttributes {
 /// The next version of a file, by the pieces in which it differs from the previous one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewContent {
-    /// The file's id, version, size, time, stamp and permissions afterwards.
+    /// The file afterwards. Only the id, version, size, modification time, stamp and permissions count.
     pub entry: Entry,
-    /// The version to which `pieces` apply. It is checked only when a lost record is saved, since nobody else writes the
-    /// file while records take effect.
+    /// For lost records: the version to which `pieces` apply. While records take effect, nobody else writes the file.
     pub previous_version: i64,
     /// Whether the permissions in `entry` apply. Otherwise the file keeps those that it has.
     pub sets_permissions: bool,
@@ -89,7 +90,7 @@ pub struct NewContent {
     pub is_appended: bool,
     /// The changed pieces, each with its index in the file.
     pub pieces: Vec<(usize, NewPiece)>,
-    /// The file's path, under which the content goes to `lost+found` if the record is lost.
+    /// For lost records: the file's path, under which the content goes to `lost+found`.
     pub path: Vec<u8>,
 }
 

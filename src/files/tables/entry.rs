@@ -1,10 +1,11 @@
-//! [`Entry`], which describes one file, directory or other name on the mount, and the types that refer to one.
+//! [`Entry`], which describes one file, directory or other name on the mount, and the ids and names that refer to one.
 //!
 //! Entries are the rows of the table `entries` in the *tree*, the replicated SQLite database of all ordinary files. The
 //! SQLite databases of programs are stored elsewhere, but each has an entry for its permissions and times.
 
-use crc_fast::{CrcAlgorithm, checksum};
 use serde::{Deserialize, Serialize};
+
+use super::permissions::Permissions;
 
 /// The id of an entry. It is the same on all nodes, and is never reused.
 pub type FileId = i64;
@@ -29,48 +30,6 @@ pub fn stamp_of_whole_file(stamp: i64) -> i64 {
     WHOLE_FILE | (stamp & RANDOM_BITS)
 }
 
-/// The kind, mode and owner of an entry.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Permissions {
-    /// The permission bits with the kind of file, as in `st_mode`.
-    pub mode: u32,
-    pub uid: u32,
-    pub gid: u32,
-}
-
-impl Permissions {
-    /// Returns the permissions for a directory whose files have these permissions. Whoever may read the files may enter
-    /// the directory.
-    pub(crate) fn for_directory(self) -> Self {
-        let read_and_write = self.mode & 0o666;
-        let execute_for_readers = (read_and_write & 0o444) >> 2;
-        Self { mode: libc::S_IFDIR | read_and_write | execute_for_readers, ..self }
-    }
-
-    /// Returns the permissions of a new database in the root directory, whose file was created with these permissions.
-    ///
-    /// The database gets the `configured` owner and mode instead, if those give somebody besides root access, and the
-    /// file still has SQLite's default mode 0644 (`SQLITE_DEFAULT_FILE_PERMISSIONS`, `os_unix.c`).
-    pub(crate) fn for_new_database(self, configured: Self) -> Self {
-        let allows_others = configured.mode & 0o006 != 0;
-        let is_shared = configured.uid != 0 || configured.gid != 0 || allows_others;
-        let has_default_mode = self.mode & 0o7777 == 0o644;
-        if is_shared && has_default_mode { configured } else { self }
-    }
-
-    /// Whether the user `uid`, who is neither root nor the directory's owner, may remove or rename an entry with these
-    /// permissions in the root directory.
-    ///
-    /// As in a sticky directory, only the entry's owner may. The exception is a file that the group or others may
-    /// overwrite anyway. The daemon checks this itself, because a real sticky bit would make the kernel refuse SQLite's
-    /// `O_CREAT` on each database of another user (`protected_regular` in `proc_sys_fs(5)`).
-    pub(crate) fn allows_removal_by(self, uid: u32) -> bool {
-        let is_file = self.mode & libc::S_IFMT == libc::S_IFREG;
-        let is_writable_by_group_or_others = self.mode & 0o022 != 0;
-        self.uid == uid || (is_file && is_writable_by_group_or_others)
-    }
-}
-
 /// The name and the attributes of one file, directory, symbolic link, socket or pipe.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
@@ -83,20 +42,19 @@ pub struct Entry {
     pub ctime_ns: i64,
     /// A number that rises with each new content.
     pub version: i64,
-    /// Usually a number that the last writer has chosen. If the writer retries after a timeout, the stamp shows whether
-    /// its change was committed. The field also has other uses:
+    /// A number that the last writer has chosen. If the writer retries after a timeout, it finds its own stamp here if
+    /// its change was committed. A stamp from [`stamp_of_whole_file`] also says that it has replaced the whole file.
     ///
-    /// - [`stamp_of_whole_file`] marks a version that has replaced the whole file.
-    /// - [`TOMBSTONE`] marks the entry of a deleted database.
-    /// - When a program sets the modification time of a database, this gets the time of the database's last commit.
-    ///   The modification time is valid until another commit follows.
-    /// - In the root directory, a special value says that a program has set the owner or the mode.
+    /// Two kinds of entry have no such writer, and reuse the field:
+    ///
+    /// - The entry of a database has [`TOMBSTONE`], or what `attributes::pin_mtime` stores.
+    /// - The entry [`ROOT`] has a flag, which `attributes::root` sets and reads.
     pub stamp: i64,
-    /// How many further names the file has.
+    /// How many hard links the file has besides its first name.
     #[serde(skip)]
     pub extra_names: u32,
-    /// Each further name of a file is a row of its own. If the file was found by such a name, this is the id of that
-    /// row, and `parent` and `name` are those of that row.
+    /// Each of those hard links is a row of its own. If the file was found by one, this is the id of that row, and
+    /// `parent` and `name` are those of that row.
     #[serde(skip)]
     pub link_row: Option<FileId>,
 }
@@ -162,54 +120,7 @@ impl Name {
     }
 }
 
-/// Something that a program can read and a transaction can change. A node announces the subjects of its changes to the
-/// others, whose reads of them then wait for the change.
-#[derive(Clone, Copy)]
-pub enum Subject<'a> {
-    /// The attributes and the content of an entry.
-    Entry(FileId),
-    /// One name in a directory.
-    Name(FileId, &'a [u8]),
-    /// The set of names in a directory.
-    Listing(FileId),
-}
-
-impl Subject<'_> {
-    /// Returns the number that stands for the subject in an announcement. The bits of a listing's id are inverted, so
-    /// that its key differs from that of the directory's own entry.
-    pub fn key(self) -> u64 {
-        match self {
-            Self::Entry(id) => id.cast_unsigned(),
-            Self::Listing(id) => !id.cast_unsigned(),
-            Self::Name(parent, name) => {
-                checksum(CrcAlgorithm::Crc64Nvme, name) ^ parent.cast_unsigned()
-            }
-        }
-    }
-}
-
 /// Returns the path of a name in a directory. The path of the root directory is empty.
 pub fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
     if directory.is_empty() { name.to_vec() } else { [directory, b"/", name].concat() }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn whoever_may_read_the_files_may_enter_their_directory() {
-        let files = Permissions { mode: libc::S_IFREG | 0o640, uid: 1, gid: 2 };
-        assert_eq!(files.for_directory(), Permissions { mode: libc::S_IFDIR | 0o750, ..files });
-    }
-
-    #[test]
-    fn the_settings_replace_only_sqlites_default_mode_and_only_on_a_shared_mount() {
-        let file = |mode, uid, gid| Permissions { mode: libc::S_IFREG | mode, uid, gid };
-        let (private, shared) = (file(0o660, 0, 0), file(0o660, 0, 33));
-        assert_eq!(file(0o644, 5, 5).for_new_database(shared), shared);
-        for (created, settings) in [(0o644, private), (0o600, shared), (0o640, shared)] {
-            assert_eq!(file(created, 5, 5).for_new_database(settings), file(created, 5, 5));
-        }
-    }
 }

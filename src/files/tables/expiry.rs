@@ -1,5 +1,4 @@
-//! Finds, times and deletes the rows of the tree that nothing uses any more. [`crate::expiry`] drives this
-//! periodically.
+//! Finds and deletes the rows of the tree that nothing uses any more. [`crate::expiry`] drives this periodically.
 //!
 //! The *tree* is the replicated SQLite database of all ordinary files. Three kinds of its rows can be unused: removed
 //! entries, *pieces* (64 KiB of content), and *blocks* (up to 4 MiB of content, in a file outside the tree). They stay
@@ -8,7 +7,7 @@
 //! 1. [`UnusedRows::all`] lists the unused rows.
 //! 2. [`ExpiryTimers::update`] measures for how long this node has seen each of them, and returns those that have
 //!    *expired*.
-//! 3. On the leader, [`UnusedRows::delete_expired`] deletes those.
+//! 3. On the leader, [`UnusedRows::delete_if_still_unused`] deletes those.
 //!
 //! Despite its name, the column `expires_ns` is never compared with a clock. It serves as a *stamp*: a writer *renews*
 //! a row by storing another value, which restarts the timer. The value also says why the content is unused:
@@ -16,7 +15,7 @@
 //! | Stamp | The content |
 //! |---|---|
 //! | Odd | Is *replaced*: files have stopped using it, and nobody has asked for it since |
-//! | Even | Is wanted: it was uploaded or renewed for a file. Such a piece stays for an hour ([`is_upload_stamp`]). |
+//! | Even | Is wanted: it was uploaded or renewed for a file. For a piece, that is always an [upload's](is_upload_stamp). |
 //!
 //! A removed entry has no such column, and its `ctime_ns` serves as its stamp.
 //!
@@ -37,14 +36,18 @@ use super::blocks::BlockTable;
 use super::contents::Contents;
 use super::entries::Entries;
 use super::entry::REMOVED;
-use super::layout::{PieceId, in_block, is_patch};
+use super::layout::{PieceId, is_patch, row_id_of_block};
 use super::transaction::Transaction;
 use super::upload_stamp::{UPLOAD_LIFETIME, is_upload_stamp};
 use crate::error::Result;
 
-/// How many unused rows of each table a node times at once. The timers of any further rows start when these are
+/// For how many unused rows of each table a node runs timers. The timers of any further rows start when these are
 /// deleted.
 const WATCHED_MAX: usize = 200_000;
+
+/// A removed entry stays only for programs that have just looked it up, so it expires this many times sooner than
+/// content. By default, that is after 10 s instead of 2 min.
+const ENTRY_EXPIRY_DIVISOR: u32 = 12;
 
 /// A table that can have unused rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,25 +77,30 @@ pub struct UnusedRow {
 }
 
 impl UnusedRow {
-    /// For a piece or a block, returns the id by which the nodes release it, and its stamp. A block has the id of its
-    /// first piece. Returns `None` for an entry.
-    pub fn release_key(&self) -> Option<(PieceId, i64)> {
+    /// Returns the id by which the nodes name a row of content, or `None` for an entry.
+    pub fn content_row_id(&self) -> Option<PieceId> {
         match self.table {
             Table::Entries => None,
-            Table::Pieces => Some((self.id, self.stamp)),
-            Table::Blocks => Some((in_block(self.id, 0), self.stamp)),
+            Table::Pieces => Some(self.id),
+            Table::Blocks => Some(row_id_of_block(self.id)),
         }
     }
 
+    /// Returns the key under which a node releases content. It includes the stamp, so that a release does not count for
+    /// a row that was used or renewed since.
+    pub fn release_key(&self) -> Option<(PieceId, i64)> {
+        Some((self.content_row_id()?, self.stamp))
+    }
+
     fn is_replaced(&self) -> bool {
-        self.table != Table::Entries && self.stamp & 1 == 1
+        let is_odd = self.stamp & 1 == 1;
+        self.table != Table::Entries && is_odd
     }
 
     /// Returns how long the row must stay unused before it expires, given the node's `expiry` time for content.
     fn lifetime(&self, expiry: Duration) -> Duration {
         match self.table {
-            // An entry stays only for programs that have just looked it up. By default, that is 10 s instead of 2 min.
-            Table::Entries => expiry / 12,
+            Table::Entries => expiry / ENTRY_EXPIRY_DIVISOR,
             // The piece was uploaded ahead of the version that will use it, and the upload may take long.
             Table::Pieces if is_upload_stamp(self.stamp) => UPLOAD_LIFETIME,
             Table::Pieces | Table::Blocks => expiry,
@@ -115,8 +123,8 @@ impl ExpiryTimers {
 
     /// Returns the replaced content that this node first saw before the time `limit`.
     ///
-    /// It returns nothing if there are too many unused pieces to list them all. A piece can be stored as a *patch*, its
-    /// differences from another piece. An unlisted patch that a program still reads could depend on any listed row.
+    /// It returns nothing if there are too many unused pieces to list them all. A piece can be stored as a *patch* on
+    /// another row, and the caller keeps the rows beneath the patches that programs read. It would miss an unlisted one.
     pub fn replaced_before(&self, limit: Instant) -> Vec<UnusedRow> {
         if self.0.keys().filter(|row| row.table == Table::Pieces).count() >= WATCHED_MAX {
             return Vec::new();
@@ -157,7 +165,8 @@ impl<'a> UnusedRows<'a> {
         Ok(all)
     }
 
-    /// Returns the size of the replaced content. A piece has its bytes in either `patches` or `piece_bytes`.
+    /// Returns the size of the replaced content, whose stamp is odd (`expires_ns & 1`). A piece has its bytes in either
+    /// `patches` or `piece_bytes`.
     pub fn replaced_bytes(&self) -> Result<u64> {
         let query = "SELECT
             (SELECT coalesce(sum(bytes), 0) FROM blocks WHERE uses = 0 AND expires_ns & 1) +
@@ -169,7 +178,7 @@ impl<'a> UnusedRows<'a> {
     }
 
     /// Deletes a row, unless it was used or renewed since it was read.
-    pub fn delete_expired(&self, UnusedRow { table, id, stamp }: UnusedRow) -> Result<()> {
+    pub fn delete_if_still_unused(&self, UnusedRow { table, id, stamp }: UnusedRow) -> Result<()> {
         let query = format!("{} AND id = ?", table.unused_query());
         let present_stamp = self.transaction.rows(&query, [id], |row| row.get::<_, i64>(1))?;
         if present_stamp != [stamp] {
@@ -201,7 +210,7 @@ impl<'a> UnusedRows<'a> {
 mod tests {
     use super::*;
     use crate::tables::fixtures::{FILE, leader, on, tree};
-    use crate::tables::{EXPIRY, PIECE_BYTES, Piece, ROOT};
+    use crate::tables::{EXPIRY, PIECE_BYTES, Piece, ROOT, in_block};
 
     #[test]
     fn content_is_replaced_only_after_its_last_use_and_until_somebody_asks_for_it() {
@@ -260,7 +269,7 @@ mod tests {
         let (block, _) = tables.blocks().register([7; 32], 9).unwrap();
         let row = tables.unused_rows().all().unwrap()[0];
         on(&sql, 2, 1).blocks().renew(block.id).unwrap();
-        tables.unused_rows().delete_expired(row).unwrap();
+        tables.unused_rows().delete_if_still_unused(row).unwrap();
         assert_eq!(tables.blocks().get(block.id).unwrap(), Some(block));
     }
 }

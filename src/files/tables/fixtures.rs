@@ -29,7 +29,7 @@ pub fn leader(sql: &Connection) -> impl FnMut(u64) {
         for _ in 0..2 {
             let now = start + Duration::from_secs(seconds);
             for row in timers.update(&tables.unused_rows().all().unwrap(), now, EXPIRY) {
-                tables.unused_rows().delete_expired(row).unwrap();
+                tables.unused_rows().delete_if_still_unused(row).unwrap();
             }
         }
     }

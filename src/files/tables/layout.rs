@@ -47,10 +47,15 @@ pub fn block_of(piece: PieceId) -> Option<(BlockId, usize)> {
         .then(|| ((piece - IN_BLOCK) >> INDEX_BITS, piece.cast_unsigned() as usize % RANGE_PIECES))
 }
 
-/// Returns the id under which the piece's uses are counted. All pieces of a block share one count, under the id of the
-/// first. Any other piece has its own.
-pub fn use_count_key(piece: PieceId) -> PieceId {
-    block_of(piece).map_or(piece, |(block, _)| in_block(block, 0))
+/// Returns the id that stands for the row in which a piece's uses are counted. All pieces of a block share one row. Any
+/// other piece has its own.
+pub fn row_id_of_piece(piece: PieceId) -> PieceId {
+    block_of(piece).map_or(piece, |(block, _)| row_id_of_block(block))
+}
+
+/// Returns the id that stands for the row of a block, which is that of its first piece.
+pub fn row_id_of_block(block: BlockId) -> PieceId {
+    in_block(block, 0)
 }
 
 /// The bit that marks a patch.
@@ -93,14 +98,16 @@ fn is_patch_on_block_or_hole(piece: PieceId) -> bool {
 
 /// Returns the id of a new patch of this size on `base`. `number` must be unique.
 pub fn patch_id(number: i64, base: PieceId, bytes: usize) -> PieceId {
-    let is_outside = base == HOLE || block_of(base).is_some() || is_patch_on_block_or_hole(base);
-    let outside_bit = if is_outside { BASE_IS_BLOCK_OR_HOLE } else { 0 };
-    PATCH | number << PATCH_NUMBER_SHIFT | outside_bit | weight_with(base, bytes).min(WEIGHT_MAX)
+    let begins_with_block_or_hole =
+        base == HOLE || block_of(base).is_some() || is_patch_on_block_or_hole(base);
+    let base_bit = if begins_with_block_or_hole { BASE_IS_BLOCK_OR_HOLE } else { 0 };
+    PATCH | number << PATCH_NUMBER_SHIFT | base_bit | weight_with(base, bytes).min(WEIGHT_MAX)
 }
 
-/// Returns the indices of the pieces in one range, of a file with this many pieces.
-pub fn pieces_of_range(range: usize, pieces: usize) -> Range<usize> {
-    (range * RANGE_PIECES).min(pieces)..((range + 1) * RANGE_PIECES).min(pieces)
+/// Returns the indices of the pieces in one range, of a file with `piece_count` pieces.
+pub fn pieces_of_range(range_index: usize, piece_count: usize) -> Range<usize> {
+    let start_of = |range_index: usize| (range_index * RANGE_PIECES).min(piece_count);
+    start_of(range_index)..start_of(range_index + 1)
 }
 
 /// Returns the indices at which two versions have different pieces. The shorter one counts as padded with holes.
@@ -110,42 +117,44 @@ pub fn differences<'a>(
 ) -> impl Iterator<Item = usize> + 'a {
     let len = one.len().max(other.len());
     // Comparing whole ranges first is quicker for a large file with few changes.
-    let ranges = (0..len.div_ceil(RANGE_PIECES)).map(move |range| pieces_of_range(range, len));
+    let ranges =
+        (0..len.div_ceil(RANGE_PIECES)).map(move |range_index| pieces_of_range(range_index, len));
     ranges
         .filter(|indices| one.get(indices.clone()) != other.get(indices.clone()))
         .flatten()
         .filter(|index| one.get(*index).unwrap_or(&HOLE) != other.get(*index).unwrap_or(&HOLE))
 }
 
-/// Whether a range of this many `pieces` should become a new block, if this many of them have `changed`. That needs
-/// more than one, and more than a quarter. So small files and small changes stay in the tree, and a block is never more
-/// than four times as large as the change.
-pub fn is_worth_a_block(changed: usize, pieces: usize) -> bool {
-    changed > 1 && changed * 4 > pieces
+/// Whether a range of `piece_count` pieces should become a new block, if `changed_count` of them have changed. That
+/// needs more than one, and more than a quarter. So small files and small changes stay in the tree, and a block is
+/// never more than four times as large as the change.
+pub fn is_worth_a_block(changed_count: usize, piece_count: usize) -> bool {
+    changed_count > 1 && changed_count * 4 > piece_count
 }
 
-/// Whether a range is *loose*, which means that it should be rewritten as one new block. That is so in two cases:
+/// Whether the range with these pieces is *loose*, so that it should be rewritten as one new block. That is so if:
 ///
 /// - Its patches together are as large as the range, so the block is no larger than what it replaces.
 /// - Enough pieces for [`is_worth_a_block`] lie outside its *main* block, the one that has most of its pieces.
-pub fn is_loose(range: &[PieceId]) -> bool {
-    has_too_many_patch_bytes(range)
-        || is_worth_a_block(pieces_outside_main_block(range), range.len())
+pub fn is_loose(pieces: &[PieceId]) -> bool {
+    has_too_many_patch_bytes(pieces)
+        || is_worth_a_block(pieces_outside_main_block(pieces), pieces.len())
 }
 
-fn has_too_many_patch_bytes(range: &[PieceId]) -> bool {
-    let patch_bytes = range
+fn has_too_many_patch_bytes(pieces: &[PieceId]) -> bool {
+    let patch_bytes = pieces
         .iter()
         .map(|piece| weight_of(*piece).cast_unsigned() as usize * WEIGHT_BYTES)
         .sum::<usize>();
-    range.len() > 1 && patch_bytes >= range.len() * PIECE_BYTES as usize
+    pieces.len() > 1 && patch_bytes >= pieces.len() * PIECE_BYTES as usize
 }
 
-fn pieces_outside_main_block(range: &[PieceId]) -> usize {
+fn pieces_outside_main_block(pieces: &[PieceId]) -> usize {
     let block_id = |piece: &PieceId| block_of(*piece).map(|(block, _)| block);
-    // Holes take no room, and the patches on a block or a hole count only by their size.
+    // Holes take no room. A patch on a block or a hole takes little, and is left to `has_too_many_patch_bytes`. A patch
+    // on a row counts, because the tree has that whole row.
     let counted =
-        || range.iter().filter(|piece| **piece != HOLE && !is_patch_on_block_or_hole(**piece));
+        || pieces.iter().filter(|piece| **piece != HOLE && !is_patch_on_block_or_hole(**piece));
     // This is a shortcut for the common case that all lies in one block.
     let first_block = counted().next().and_then(block_id);
     if first_block.is_some() && counted().all(|piece| block_id(piece) == first_block) {

@@ -322,7 +322,7 @@ impl<'a> LeaseTable<'a> {
     /// A lock needs none if its file lies in the directory of an application (a service that the cluster runs on one
     /// node at a time), and its node runs that application. If that node dies, the application's next start frees the
     /// lock. `holder_of` returns the node that runs the application which owns a path.
-    pub fn nodes_that_need_a_lease(
+    pub fn nodes_with_leased_locks(
         &self,
         holder_of: impl Fn(&[u8]) -> Option<i64>,
     ) -> Result<BTreeSet<i64>> {
@@ -441,7 +441,7 @@ mod tests {
         };
         let in_need = |holder: Option<i64>| {
             let holder_of = |path: &[u8]| if path.starts_with(b"app/") { holder } else { None };
-            Vec::from_iter(tables.leases().nodes_that_need_a_lease(holder_of).unwrap())
+            Vec::from_iter(tables.leases().nodes_with_leased_locks(holder_of).unwrap())
         };
         lock(1, &inside);
         lock(2, &inside);

@@ -24,7 +24,7 @@ impl<'a> LooseFiles<'a> {
 
     /// Lists a file if these pieces have a loose range, and otherwise takes it off the list. It is due only after a
     /// quarter of the expiry time, so that a range that keeps changing is not packed at once.
-    pub(super) fn list_if_loose(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
+    pub(super) fn update_listing(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
         if pieces.chunks(RANGE_PIECES).any(is_loose) {
             let due_ns = self.transaction.now_ns() + self.transaction.retention_ns() / 4;
             self.transaction
@@ -60,7 +60,7 @@ impl<'a> LooseFiles<'a> {
             .entries
             .select("id <= ? ORDER BY id DESC LIMIT ?", [self.unexamined_up_to()?, ROWS_AT_ONCE])?;
         for entry in entries.iter().filter(|entry| entry.is_file() && entry.size > PIECE_BYTES) {
-            self.list_if_loose(entry.id, &self.entries.pieces(entry.id)?)?;
+            self.update_listing(entry.id, &self.entries.pieces(entry.id)?)?;
             self.transaction.run("UPDATE loose_files SET due_ns = 0 WHERE file = ?", [entry.id])?;
         }
         let rest = entries.last().map_or(0, |entry| entry.id - 1);
@@ -93,9 +93,9 @@ mod tests {
     fn a_loose_file_is_due_after_a_quarter_of_the_expiry_until_it_is_packed() {
         let sql = tree();
         let due_at = |seconds| on(&sql, 1, seconds).loose_files().next_due(0).unwrap();
-        on(&sql, 1, 0).loose_files().list_if_loose(9, &[5, 6]).unwrap();
+        on(&sql, 1, 0).loose_files().update_listing(9, &[5, 6]).unwrap();
         assert_eq!([29, 30].map(due_at), [None, Some(9)]);
-        on(&sql, 1, 40).loose_files().list_if_loose(9, &[in_block(7, 0), in_block(7, 1)]).unwrap();
+        on(&sql, 1, 40).loose_files().update_listing(9, &[in_block(7, 0), in_block(7, 1)]).unwrap();
         assert_eq!(due_at(1000), None);
     }
 }

@@ -26,26 +26,29 @@ mod loose_files;
 mod marks;
 mod pages;
 mod patch;
+mod permissions;
 mod pieces;
 pub mod schema;
+mod subject;
 mod transaction;
 mod upload_stamp;
+mod voters;
 mod xattrs;
 
 pub use actions::{Action, NewAttributes, NewContent, NewPiece};
-pub use entry::{
-    Entry, ExpectedKind, FileId, Name, Permissions, ROOT, Subject, TOMBSTONE, join,
-    stamp_of_whole_file,
-};
+pub use entry::{Entry, ExpectedKind, FileId, Name, ROOT, TOMBSTONE, join, stamp_of_whole_file};
 pub use expiry::{ExpiryTimers, UnusedRow};
 pub use layout::{
     HOLE, PieceId, RANGE_PIECES, block_of, can_be_patched, differences, from_bytes, in_block,
-    is_loose, is_patch, is_worth_a_block, patch_id, pieces_of_range, to_bytes, use_count_key,
+    is_loose, is_patch, is_worth_a_block, patch_id, pieces_of_range, row_id_of_block,
+    row_id_of_piece, to_bytes,
 };
 pub use locks::{FileLock, Locker, WantedLock};
 pub use patch::Patch;
+pub use permissions::Permissions;
 pub use pieces::Piece;
 pub use schema::{FILE_BYTES_MAX, check_size};
+pub use subject::Subject;
 pub use transaction::{EXPIRY, Transaction, now_ns};
 
 pub use litefs_py_blocks::PIECE_BYTES;
@@ -54,7 +57,7 @@ use std::cell::RefCell;
 
 use crate::error::Result;
 use actions::Actions;
-use blocks::{BlockTable, VoterTable};
+use blocks::BlockTable;
 use contents::Contents;
 use entries::Entries;
 use expiry::UnusedRows;
@@ -63,6 +66,7 @@ use loose_files::LooseFiles;
 use marks::MarkTable;
 use pages::Pages;
 use pieces::Pieces;
+use voters::VoterTable;
 use xattrs::Xattrs;
 
 /// The tree as one transaction sees it. Each table, or group of tables, has a type of its own that owns its SQL, and

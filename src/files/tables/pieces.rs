@@ -5,17 +5,19 @@
 //! only what has changed of a file is replicated.
 //!
 //! A *patch* is a piece that is stored as its differences from another piece, its *base*. The base may be a patch too,
-//! which makes a *chain*. The id of a piece says whether it is a patch, a part of a block, or a [`HOLE`] of zeros.
+//! which makes a *chain*. The id of a piece says whether it is a patch, a part of a block, or a [`HOLE`] of zeros. That
+//! of a patch also sums up its chain, so it is made from the id of the base ([`patch_id`]).
 //!
 //! New pieces come in two ways:
 //!
 //! - An upload calls [`Pieces::store_uploaded`], ahead of the version of the file that will use the piece.
-//! - A small change is replayed on every node. Its author picks the ids with [`Pieces::find_or_allocate_id`], and the
-//!   replay calls [`Pieces::store_replayed`] and [`Pieces::insert_patch`].
+//! - A small change is replicated as a description, which is cheaper than the pages that it changes, and which each
+//!   node replays. The writing node picks the ids with [`Pieces::find_or_allocate_id`], and the replay calls
+//!   [`Pieces::store_replayed`] and [`Pieces::insert_patch`].
 //!
-//! A piece without a use *expires*: [`super::expiry`] deletes it after a while. For that, this module writes a *stamp*
-//! into the column `expires_ns`. Each new stamp restarts the piece's timer, and says how long that runs: an hour after an
-//! [`upload_stamp`], and normally two minutes at most after a `replaced_stamp`.
+//! A piece without a use *expires*: [`super::expiry`] deletes it after a while. The column `expires_ns` is no deadline,
+//! but a *stamp*, a time of which only a change and the lowest digits matter. A change restarts the piece's timer. That
+//! runs for an hour after an [`upload_stamp`], and normally for two minutes at most after a `releasable_stamp`.
 //!
 //! # Rules
 //!
@@ -28,7 +30,7 @@ use rusqlite::params;
 use sha2::{Digest, Sha256};
 
 use super::blocks::BlockTable;
-use super::layout::{HOLE, PieceId, block_of, is_patch, patch_id, use_count_key};
+use super::layout::{HOLE, PieceId, block_of, is_patch, patch_id, row_id_of_piece};
 use super::patch::Patch;
 use super::transaction::Transaction;
 use super::upload_stamp::upload_stamp;
@@ -115,7 +117,7 @@ impl<'a> Pieces<'a> {
     /// one, and postpones its expiry.
     pub fn store_uploaded(&self, piece: &Piece) -> Result<PieceId> {
         let expires_ns = upload_stamp(self.transaction.now_ns());
-        if let Some(id) = self.with_hash(piece.sha256)? {
+        if let Some(id) = self.find_by_hash(piece.sha256)? {
             self.transaction.run(
                 "UPDATE pieces SET expires_ns = ? WHERE id = ? AND uses = 0",
                 [expires_ns, id],
@@ -129,14 +131,14 @@ impl<'a> Pieces<'a> {
     /// Returns the id of the piece that has these bytes, or else allocates a new id. It stores nothing.
     pub fn find_or_allocate_id(&self, bytes: &[u8]) -> Result<PieceId> {
         if let Some(sha256) = hash_if_worth_sharing(bytes)
-            && let Some(id) = self.with_hash(sha256)?
+            && let Some(id) = self.find_by_hash(sha256)?
         {
             return Ok(id);
         }
         self.transaction.next_number()
     }
 
-    fn with_hash(&self, sha256: [u8; 32]) -> Result<Option<PieceId>> {
+    fn find_by_hash(&self, sha256: [u8; 32]) -> Result<Option<PieceId>> {
         self.transaction.value("SELECT id FROM pieces WHERE sha256 = ?", [sha256])
     }
 
@@ -149,10 +151,10 @@ impl<'a> Pieces<'a> {
         }
         // Hashes are unique. If an equal piece was stored under another id meanwhile, this one gets no hash.
         let sha256 = match hash_if_worth_sharing(bytes) {
-            Some(sha256) if self.with_hash(sha256)?.is_none() => Some(sha256),
+            Some(sha256) if self.find_by_hash(sha256)?.is_none() => Some(sha256),
             _ => None,
         };
-        self.insert_piece(id, sha256, bytes, self.transaction.replaced_stamp())
+        self.insert_piece(id, sha256, bytes, self.transaction.releasable_stamp())
     }
 
     fn insert_piece(
@@ -178,7 +180,7 @@ impl<'a> Pieces<'a> {
             return Ok(());
         }
         let add = "UPDATE pieces SET uses = uses + ?, expires_ns = ? WHERE id = ?";
-        if self.transaction.run(add, [change, self.transaction.replaced_stamp(), id])? == 0 {
+        if self.transaction.run(add, [change, self.transaction.releasable_stamp(), id])? == 0 {
             cov_mark::hit!(expired_piece_is_refused);
             return Err(FileError::PieceGone);
         }
@@ -198,7 +200,7 @@ impl<'a> Pieces<'a> {
     /// A shortcut for the common case that a file replaces a piece by a new patch on that same piece. The base loses
     /// the file's use and gains the patch's, so only the patch's count has to be set. Returns false, without any
     /// change, if `id` is not an unused patch on `base`.
-    pub(super) fn take_over_use(&self, id: PieceId, base: PieceId) -> Result<bool> {
+    pub(super) fn count_if_new_patch_on(&self, id: PieceId, base: PieceId) -> Result<bool> {
         let take = "UPDATE pieces SET uses = 1
             WHERE id = ?1 AND uses = 0 AND (SELECT base FROM patches WHERE id = ?1) = ?2";
         Ok(is_patch(id) && self.transaction.run(take, [id, base])? > 0)
@@ -227,15 +229,15 @@ impl<'a> Pieces<'a> {
     }
 
     /// Returns these ids, plus those of all pieces on which a patch among them depends. The id of a block's first piece
-    /// stands for the whole block ([`use_count_key`]).
-    pub fn with_bases(&self, rows: &BTreeSet<PieceId>) -> Result<BTreeSet<PieceId>> {
+    /// stands for the whole block ([`row_id_of_piece`]).
+    pub fn with_bases(&self, ids: &BTreeSet<PieceId>) -> Result<BTreeSet<PieceId>> {
         let mut all = BTreeSet::new();
-        for mut id in rows.iter().copied() {
+        for mut id in ids.iter().copied() {
             // Walk down the chain, until it ends or meets an id that was visited before.
             while all.insert(id) && is_patch(id) {
                 match self.base_of(id) {
                     Err(FileError::PieceGone) => break,
-                    base => id = use_count_key(base?),
+                    base => id = row_id_of_piece(base?),
                 }
             }
         }
@@ -247,7 +249,7 @@ impl<'a> Pieces<'a> {
         let bytes = postcard::to_vec(patch).map_err(std::io::Error::other)?;
         self.transaction.run(
             "INSERT INTO pieces VALUES (?, NULL, 0, ?)",
-            [id, self.transaction.replaced_stamp()],
+            [id, self.transaction.releasable_stamp()],
         )?;
         self.transaction
             .run("INSERT INTO patches VALUES (?, ?, ?)", params![id, base, bytes])

@@ -92,11 +92,15 @@ impl<'a> Transaction<'a> {
         self.retention_ns
     }
 
-    /// Returns the value for the column `expires_ns` of content that files stop using now. The lowest bit of that
-    /// column is a [flag](super::expiry): if it is set, the content was replaced, and may be deleted as soon as no node
-    /// needs it.
-    pub(super) fn replaced_stamp(&self) -> i64 {
+    /// Returns a value for the column `expires_ns` that lets unused content be deleted as soon as no node needs it. That
+    /// is what an odd value [means](super::expiry). It is made from the time only so that it differs from the last one.
+    pub(super) fn releasable_stamp(&self) -> i64 {
         (self.now_ns + self.retention_ns) | 1
+    }
+
+    /// Like [`Self::releasable_stamp`], for unused content that somebody wants, and that stays until it expires.
+    pub(super) fn wanted_stamp(&self) -> i64 {
+        self.releasable_stamp() & !1
     }
 
     pub(super) fn read_piece(&self, block: &Block, index: usize) -> Result<Vec<u8>> {

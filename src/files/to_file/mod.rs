@@ -9,7 +9,7 @@
 //! 2. The database is deleted, unless it has got a commit since the copy. This uncovers the entry.
 //!
 //! No program but the caller may have the database open meanwhile ([`users`]). [`delete`] serves `unlink`, which
-//! removes the entry too.
+//! removes the entry too. The reverse, which makes a database of an ordinary file, is called an *import* here.
 
 mod delete;
 mod users;
@@ -22,7 +22,7 @@ use futures::executor::block_on;
 use super::attributes::{database_mtime_ns, pin_mtime};
 use super::context::Context;
 use super::conversion_lock::await_conversion;
-use super::database_entries::find_or_create_main_entry;
+use super::database_entries::{find_or_create_main_entry, has_unapplied_commits};
 use super::error::{FileError, Result};
 use super::finding::COMPANIONS;
 use super::queue::ChangeKind;
@@ -53,9 +53,8 @@ impl Attempt {
 
 /// Whether the database still exists, is at `position`, and has no commit that waits to be applied on this node.
 fn is_still_at(database: &Database, position: Position) -> bool {
-    let last_log_index = u64::MAX;
     !database.state().is_deleted()
-        && database.state().is_visible(last_log_index)
+        && !has_unapplied_commits(database)
         && database.store().position() == position
 }
 
@@ -91,7 +90,7 @@ impl ToFile {
         self.context.tree.databases.visibility().try_barrier_of(name, EXPORT_TIMEOUT).await;
     }
 
-    /// Waits until the conversion that made this database out of an ordinary file has released its lock on that file,
+    /// Waits until the import that made this database out of an ordinary file has released its lock on that file,
     /// which happens only after the first commit. Fails with EBUSY if that takes too long.
     pub async fn await_end_of_import(&self, name: &DatabaseName) -> Result<()> {
         match self.context.tree.entry_at(name.as_str().as_bytes())? {
@@ -105,14 +104,13 @@ impl ToFile {
         self.context.tree.databases.ordinary_files().discard_empty(name, except)
     }
 
-    /// Makes ordinary files of databases. It checks all of them before it changes any. `companions` are the suffixes,
-    /// such as `-wal`, of the files that the caller has seen beside each. Those exist afterwards, as empty ordinary
-    /// files.
+    /// Makes ordinary files of databases. It checks all of them before it changes any. `suffixes_to_keep`, such as
+    /// `-wal`, name the files that the caller has seen beside each. Those exist afterwards, as empty ordinary files.
     pub async fn turn_into_files(
         self: &Arc<Self>,
         names: &[DatabaseName],
         except: IgnoredPrograms,
-        companions: &'static [&'static str],
+        suffixes_to_keep: &'static [&'static str],
     ) -> Result<()> {
         for name in names {
             // This fails if the database belongs to an application that another node runs.
@@ -122,7 +120,7 @@ impl ToFile {
         }
         'names: for name in names {
             for _ in 0..ATTEMPTS {
-                if let Attempt::Done = self.try_once(name, except, companions).await? {
+                if let Attempt::Done = self.try_once(name, except, suffixes_to_keep).await? {
                     continue 'names;
                 }
                 self.context.tree.sleep(POLL_INTERVAL).await;
@@ -139,7 +137,7 @@ impl ToFile {
         self: &Arc<Self>,
         name: &DatabaseName,
         except: IgnoredPrograms,
-        companions: &'static [&'static str],
+        suffixes_to_keep: &'static [&'static str],
     ) -> Result<Attempt> {
         let Some(database) = self.context.tree.databases.find(name) else {
             return Ok(Attempt::Done);
@@ -149,26 +147,29 @@ impl ToFile {
         let Some(incarnation) = database.state().incarnation() else {
             return Ok(Attempt::done_if(self.discard_empty(name, except)));
         };
-        // If the database is still in use, the user is the calling program, which `except` allows. That program has
-        // seen a `-wal` in the directory, and will rename it next. So that file has to exist.
-        let companions = if companions.is_empty() && database.is_used_by_sqlite() {
+        // If the database is still in use, the user is the calling program, which `except` allows. It is renaming a
+        // database that it has open, and may rename the `-wal` next. So that file has to exist.
+        let suffixes_to_keep = if suffixes_to_keep.is_empty() && database.is_used_by_sqlite() {
             &["-wal"]
         } else {
-            companions
+            suffixes_to_keep
         };
         let this = Arc::clone(self);
-        let copied =
-            self.context.slow_pool.try_run(move || this.copy_into_entry(&database, companions));
+        let copied = self
+            .context
+            .slow_pool
+            .try_run(move || this.copy_into_entry(&database, suffixes_to_keep));
         let position = match copied.await {
             // Repeat the attempt if the database has changed, or the set of Raft voters has changed during the upload.
             Ok(None) | Err(FileError::VotersChanged) => return Ok(Attempt::Retry),
             Ok(Some(position)) => position,
             Err(error) => return Err(error),
         };
-        // A program may have opened the database during the copy. `delete_at` returns false if it has got a commit.
+        // A program may have opened the database during the copy.
         self.check_unused(name, except).await?;
         let name = name.clone();
         let tree = Arc::clone(&self.context.tree);
+        // Delete the database, unless it has got a commit since the copy.
         self.context
             .slow_pool
             .try_run(move || {
@@ -187,7 +188,7 @@ impl ToFile {
     fn copy_into_entry(
         &self,
         database: &Arc<Database>,
-        companions: &'static [&'static str],
+        suffixes_to_keep: &'static [&'static str],
     ) -> Result<Option<Position>> {
         let export = match self.context.tree.databases.export(
             &database.name,
@@ -213,12 +214,12 @@ impl ToFile {
                 let name = &database.name;
                 tree.check_grant(name.as_str().as_bytes())?;
                 let mut entry = find_or_create_main_entry(tree.defaults, tables, name)?;
-                reset_companions(tables, name, &entry, companions)?;
-                // Keep the modification time. Pinning it makes the database show the entry's time until its next
-                // commit. A late clean-up after the database's import also takes the pin as the sign to leave this
-                // content.
+                reset_companions(tables, name, &entry, suffixes_to_keep)?;
+                // The file keeps the database's modification time.
                 entry.mtime_ns =
                     database_mtime_ns(&*database, Some(&entry)).unwrap_or(entry.mtime_ns);
+                // This ties that time to the database's last commit. It also tells an earlier import, which empties
+                // the entry when it is done, that this content is newer and must stay.
                 pin_mtime(&mut entry, database.committed_ms().unwrap_or_default());
                 tables.contents().set(&mut entry, &upload.store(tables)?, size)?;
                 Ok(Some(position))
@@ -228,18 +229,18 @@ impl ToFile {
 }
 
 /// Removes the old *companions* of the file `entry` (any WAL, journal or `-shm` beside it), which SQLite must not find.
-/// It then makes empty ones with the suffixes `companions`.
+/// It then makes empty ones with the `suffixes_to_keep`.
 fn reset_companions(
     tables: &Tables<'_>,
     name: &DatabaseName,
     entry: &Entry,
-    companions: &[&str],
+    suffixes_to_keep: &[&str],
 ) -> Result<()> {
     for suffix in COMPANIONS {
         if let Some(hidden) = tables.entries().file_at(format!("{name}{suffix}").as_bytes())? {
             tables.entries().remove(&hidden, ExpectedKind::File)?;
         }
-        if companions.contains(&suffix) {
+        if suffixes_to_keep.contains(&suffix) {
             tables.entries().insert(
                 entry.parent,
                 &[&entry.name, suffix.as_bytes()].concat(),

@@ -56,6 +56,7 @@ impl Tree {
 
     /// Runs `work` in one SQLite transaction, whose writes stay in the connection. If there is no tree yet, `work`
     /// finds an empty one.
+    // RENAME run -> with_tables
     pub(super) fn run<T>(
         &self,
         connection: &OwnConnection,
@@ -71,7 +72,7 @@ impl Tree {
             schema::create(&connection.sql)?;
         } else {
             // Upgrade the schema, if it is an old one.
-            old_formats::tree::raise(&connection.sql)?;
+            old_formats::tree::upgrade(&connection.sql)?;
         }
         let value = work(&tables)?;
         tables.transaction().commit().map(|()| value)

@@ -4,7 +4,7 @@
 //! The tree is replicated like any database, but only the daemons write it. All SQL runs on a private connection, whose
 //! written pages stay in memory. There are two ways to replicate a change:
 //!
-//! - **As a transaction** ([`commit`]), which proposes the written pages to the Raft log.
+//! - **As a transaction** ([`commit`], [`fold`]), which proposes the written pages to the Raft log.
 //! - **As a record** ([`record`]), a short description of the change, which all nodes replay in memory. That is
 //!   cheaper, but possible only in the directory of an application, which one node at a time may write.
 //!
@@ -18,6 +18,7 @@
 
 mod commit;
 mod connections;
+mod fold;
 mod record;
 
 use std::path::PathBuf;
@@ -75,14 +76,14 @@ pub struct Tree {
     pub directory: PathBuf,
     /// How large the tree may grow, going by the disks of the other nodes.
     pub size_limit: Mutex<Option<SizeLimit>>,
-    /// What keeps replaced content from being deleted early.
+    /// The readers, such as a backup, for which content that files have given up must not be deleted early.
     pub holds: Holds,
     /// Slows writers down while the deletion of replaced content cannot keep up.
     pub throttle: WriteThrottle,
     /// The permissions from the settings, for entries that no program has created.
     pub defaults: Permissions,
     /// See [`Self::timed_out_commits`].
-    failed_commits: AtomicU64,
+    timed_out_commits: AtomicU64,
     /// The connections that are not in use.
     idle: Mutex<Vec<OwnConnection>>,
     overlay: Mutex<Overlay>,
@@ -109,7 +110,7 @@ impl Tree {
             blocks,
             expiry,
             defaults,
-            failed_commits: AtomicU64::new(0),
+            timed_out_commits: AtomicU64::new(0),
             name: DatabaseName::tree(),
             directory,
             size_limit: Mutex::default(),
@@ -128,7 +129,7 @@ impl Tree {
         self.databases.cluster().own_id().0.cast_signed()
     }
 
-    /// The directory for copies that are needed only during a conversion.
+    /// The directory for the temporary copies that are made when a file becomes a database, or the reverse.
     pub fn scratch(&self) -> PathBuf {
         self.directory.join("scratch")
     }
@@ -146,7 +147,7 @@ impl Tree {
 
     /// Returns how many transactions of this daemon have timed out before the log accepted or refused them.
     pub fn timed_out_commits(&self) -> u64 {
-        self.failed_commits.load(Ordering::SeqCst)
+        self.timed_out_commits.load(Ordering::SeqCst)
     }
 
     /// Whether anything was ever committed to the tree.
@@ -206,6 +207,7 @@ impl Tree {
     fn with_stored_connection<T>(&self, work: impl Fn(&OwnConnection) -> Result<T>) -> Result<T> {
         let read = |connection: &mut OwnConnection| {
             self.databases.own_databases().begin(&self.name, connection)?;
+            // The connection may still have the overlay of its previous use.
             connection.set_overlay(&OwnPages::default());
             work(connection)
         };
@@ -222,7 +224,7 @@ impl Tree {
     fn check_growth(&self, pages: u32, reserve_bytes: u64) -> Result<()> {
         check_reserve(&self.directory, reserve_bytes)?;
         let tree_bytes = u64::from(pages) * u64::from(OwnTransaction::PAGE_SIZE);
-        // Only a change that stores file content asks for so large a reserve. Other changes ignore the limit.
+        // Only file content has to leave this much free (`ChangeKind::reserve_bytes`). Other changes ignore the limit.
         let stores_content = reserve_bytes >= CONTENT_RESERVE_BYTES;
         match &*self.size_limit.lock() {
             Some(limit) if stores_content => limit.check(tree_bytes),

@@ -15,8 +15,8 @@
 //! | `files-keep` | Keeps the old content that open files still read |
 //! | `files-expire`, `files-sweep` | Delete unused content from the tree, and from the disk |
 //! | `files-pace` | Slows writers down while that deletion cannot keep up |
-//! | `files-times` | Asks other nodes for the modification times of databases |
-//! | `files-tidy` | Shrinks the tree, and makes missing directories |
+//! | `files-times` | Asks other nodes for the times that `stat` shows for databases which came in a Raft snapshot |
+//! | `files-tidy` | Shrinks the tree, and makes the directories that imported or restored databases lack |
 
 mod commit_times;
 mod tidying;
@@ -31,7 +31,7 @@ use futures::executor::block_on;
 
 use crate::error::Result;
 use crate::expiry::{Expirer, Sweeper};
-use crate::fetching::FetchRounds;
+use crate::fetching::FetchJobState;
 use crate::lost_locks::end_holder;
 use crate::records::{FOLD_PERIOD, FoldTimer};
 use crate::scrubbing::Scrubber;
@@ -44,8 +44,10 @@ use tidying::Tidier;
 
 const FETCH_PERIOD: Duration = Duration::from_secs(1);
 
-/// The shortest period of the jobs on which free disk space depends, which applies while they have little to do.
-const RECLAIM_PERIOD: Duration = Duration::from_secs(1);
+/// The bounds for the period of the jobs on which free disk space depends. The shorter one applies while they have
+/// little to do.
+const RECLAIM_PERIOD_MIN: Duration = Duration::from_secs(1);
+const RECLAIM_PERIOD_MAX: Duration = Duration::from_secs(10);
 const COMMIT_TIMES_PERIOD: Duration = Duration::from_secs(2);
 
 impl Files {
@@ -69,12 +71,13 @@ impl Files {
     }
 
     fn register_callbacks(&self) {
-        // Another node announces the names and entries that it is about to change, and the kernel's cache must drop
-        // them.
+        // Another node announces the names and entries that it is about to change, each by a numeric key, and the
+        // kernel's cache must drop them.
         let cache = Arc::downgrade(&self.cache);
         let revoke = Box::new(move |keys: &[u64]| cache.upgrade()?.revoke_cached(keys));
         self.context.tree.databases.listen_to_announcements(revoke);
-        // The databases can ask whether a program on this node is writing a path as an ordinary file.
+        // The databases can ask whether a program on this node is writing a path as an ordinary file. `to_database`,
+        // the part that converts files into databases, knows that.
         let to_database = Arc::downgrade(&self.to_database);
         self.context.tree.databases.ordinary_files().set_written_file_check(Box::new(
             move |name| {
@@ -93,9 +96,10 @@ impl Files {
         self.context.committer.send_all_soon();
         let mut timer = FoldTimer::default();
         self.start_periodic(FOLD_PERIOD, "files-fold", move |files| {
-            // First deal with records that can never take effect, because a reboot has lost a commit that came before
-            // them. They are passed on, and open files whose version came from one of them fail with EIO.
+            // A *stranded* record can never take effect, because a reboot has lost a commit that came before it. Once
+            // its application's run has ended, it is released, so that the fold saves its content in `lost+found`.
             files.context.committer.release_stranded();
+            // Open files whose version came from a lost record fail with EIO from now on.
             files.epochs.fence_lost_versions()?;
             timer.fold_if_due(&files.context.tree, &files.context.queue)
         })?;
@@ -111,7 +115,7 @@ impl Files {
         self.start_periodic(self.context.leases.period(), "files-leases", move |files| {
             let maintained = block_on(files.context.leases.maintain_leases(&mut renewals_seen));
             // Kill the programs that have lost a lock.
-            for (locker, holder) in files.context.leases.held().lost() {
+            for (locker, holder) in files.context.leases.held().lost_locks() {
                 end_holder(&files.context.tree, locker, holder);
             }
             maintained
@@ -128,18 +132,18 @@ impl Files {
             files.retention.keep_open_versions()
         })?;
         let reclaim_periods =
-            || RECLAIM_PERIOD.min(slow_period)..=(RECLAIM_PERIOD * 10).min(slow_period);
+            || RECLAIM_PERIOD_MIN.min(slow_period)..=RECLAIM_PERIOD_MAX.min(slow_period);
         self.start_adaptive(reclaim_periods(), "files-pack", |files| files.packer.pack())?;
         let mut expirer = Expirer::default();
         self.start_adaptive(reclaim_periods(), "files-expire", move |files| {
-            expirer.expire(&files.context.tree, &files.context.queue, &files.open_files)
+            expirer.run_round(&files.context.tree, &files.context.queue, &files.open_files)
         })?;
         self.start_adaptive(reclaim_periods(), "files-pace", |files| {
             files.context.tree.adjust_throttle()
         })?;
-        let mut rounds = FetchRounds::default();
+        let mut fetch_state = FetchJobState::default();
         self.start_periodic(FETCH_PERIOD, "files-fetch", move |files| {
-            files.fetcher.run_round(&mut rounds)
+            files.fetcher.run_round(&mut fetch_state)
         })?;
         let mut sweeper = Sweeper::default();
         self.start_adaptive(reclaim_periods(), "files-sweep", move |files| {

@@ -69,6 +69,7 @@ impl Tree {
 
     /// If `error` says that a block is missing, fetches that block, so that the operation can be repeated. Any other
     /// error is returned. `fetched` lists the blocks that were fetched for this operation, and none is fetched twice.
+    // RENAME fetch_missing -> fetch_block_or_fail
     pub async fn fetch_missing(&self, error: FileError, fetched: &mut Vec<BlockId>) -> Result<()> {
         match error {
             FileError::Block(BlockError::Missing(block)) if !fetched.contains(&block.id) => {

@@ -46,8 +46,8 @@ pub(crate) const MAPPINGS_PERIOD: Duration = Duration::from_secs(1);
 /// How many drafts are written back at the same time.
 const RUNNING_MAX: usize = 64;
 
-/// After a failure, a draft rests for this many times as long as the attempt took. A large file that finds no room must
-/// not keep a processor busy.
+/// After a failure, an attempt rests for this many times as long as it took, and counts as running meanwhile. A large
+/// file that finds no room must not keep a processor busy.
 const REST_FACTOR: u32 = 10;
 
 /// Whether a draft has to be published now. One that the previous daemon has changed has no `changed_at`, and counts as
@@ -84,25 +84,35 @@ impl Writeback {
         let mut period = pin!(self.context.tree.sleep(WRITEBACK_PERIOD));
         let mut unchecked = self.context.open_files.all();
         loop {
-            while attempts.files.len() < RUNNING_MAX
-                && let Some(open) = unchecked.pop()
-            {
-                if !is_due(&open.draft.lock()) {
-                    self.context.open_files.close_if_unused(open.instance);
-                } else if attempts.files.insert(open.instance) {
-                    attempts.running.push(Box::pin(Arc::clone(self).attempt(open)));
-                }
-            }
+            self.start_due_attempts(&mut unchecked, attempts);
             if attempts.running.is_empty() {
                 return period.await;
             }
-            // An attempt that ends within the period makes room for another.
             let Either::Right((Some(instance), _)) =
                 select(period.as_mut(), attempts.running.next()).await
             else {
+                // The period is over. The next one goes through all files again.
                 return;
             };
+            // An attempt has ended, which makes room for another.
             attempts.files.remove(&instance);
+        }
+    }
+
+    /// Takes files from `unchecked` while there is room for an attempt, and starts one for each draft that is due.
+    fn start_due_attempts(
+        self: &Arc<Self>,
+        unchecked: &mut Vec<Arc<OpenFile>>,
+        attempts: &mut Attempts,
+    ) {
+        while attempts.files.len() < RUNNING_MAX
+            && let Some(open) = unchecked.pop()
+        {
+            if !is_due(&open.draft.lock()) {
+                self.context.open_files.close_if_unused(open.instance);
+            } else if attempts.files.insert(open.instance) {
+                attempts.running.push(Box::pin(Arc::clone(self).attempt(open)));
+            }
         }
     }
 
@@ -114,6 +124,7 @@ impl Writeback {
         // draft overdue, and an overdue draft is kept on the disk so that it survives a power loss.
         let is_worth_trying =
             !was_overdue || self.context.tree.databases.cluster().has_recent_quorum();
+        // An error of the cluster or a plain error number is not worth logging, and needs no rest either.
         if is_worth_trying
             && let Err(error) = self.publisher.publish(&open, Cause::Writeback).await
             && error.is_worth_logging()
@@ -137,8 +148,7 @@ impl Writeback {
         block_on(join_all(
             open_files.iter().map(|open| self.publisher.publish(open, Cause::Writeback)),
         ));
-        // A running application's changes of files may be logged only locally so far (`crate::records`), and need a
-        // quorum too.
+        // Some changes of files return before a quorum has them, as `crate::records`. The committer sends those.
         if block_on(self.context.committer.wait_for_all()).is_err() {
             // What no quorum has is synced to the local disk instead. That call logs its own failure.
             let _ = self.context.committer.sync_records();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::Writeback;
 use crate::open::{Change, Draft, OpenFile, WriterGuard};
 use crate::publish::Cause;
-use crate::small_change::has_small_distant_writes;
+use crate::small_change::has_scattered_writes;
 
 /// A writer waits when it is this far ahead of the upload, so that little is left to send when its draft is due. A file
 /// is uploaded in ranges of 4 MiB, each as soon as it is full, so this has to be more than one range.
@@ -43,7 +43,7 @@ fn next_step(draft: &mut Draft) -> Step {
     // bytes than to upload whole ranges.
     let is_first_upload_due =
         draft.sent.unsent_bytes >= UNSENT_BYTES_MAX && draft.sent.has_not_begun();
-    let has_many_small_writes = is_first_upload_due && has_small_distant_writes(draft);
+    let has_many_small_writes = is_first_upload_due && has_scattered_writes(draft);
     if is_long_append || has_many_small_writes || draft.is_range_list_filling_up() {
         Step::Publish
     } else if only_appends {
@@ -56,7 +56,7 @@ fn next_step(draft: &mut Draft) -> Step {
 
 impl Writeback {
     /// Runs before each write. If it fails, the write still goes ahead.
-    pub(crate) async fn throttle(&self, writer: &WriterGuard<'_>, open: &Arc<OpenFile>) {
+    pub(crate) async fn let_upload_catch_up(&self, writer: &WriterGuard<'_>, open: &Arc<OpenFile>) {
         let step = next_step(&mut open.draft.lock());
         // Errors are ignored here, because the next `close` or `fsync` reports them: it meets the same error, or finds
         // that the writes were moved to `lost+found`.
