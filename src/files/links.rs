@@ -21,6 +21,7 @@ use super::publish::{Cause, Publisher};
 use super::queue::ChangeKind;
 use super::records::ChangeScope;
 use super::tables::{Action, Entry, FileId, Name, PieceId, Tables, join};
+use super::upload::Upload;
 
 /// How often the upload for a first name is started again.
 const UPLOAD_RETRIES_MAX: u32 = 3;
@@ -124,7 +125,9 @@ impl Links {
         let _hold = self.context.tree.holds.take();
         let mut retries = 0;
         let NamedFile { entry, pieces, path } = loop {
-            match self.upload_and_commit(open, &unnamed, (parent, name)).await {
+            // The upload leaves the last few pieces for the transaction to store.
+            let upload = self.context.sender.upload_rest(open).await?;
+            match self.commit_name_and_content(upload, &unnamed, (parent, name)).await {
                 Err(FileError::PieceGone | FileError::VotersChanged)
                     if retries < UPLOAD_RETRIES_MAX =>
                 {
@@ -142,16 +145,14 @@ impl Links {
         Ok(entry)
     }
 
-    /// Makes one attempt of [`Self::give_first_name`]. Uploaded content can be stored only by a transaction, so this
+    /// Commits one attempt of [`Self::give_first_name`]. Uploaded content can be stored only by a transaction, so this
     /// uses the commit queue and not the recorder.
-    async fn upload_and_commit(
+    async fn commit_name_and_content(
         &self,
-        open: &Arc<OpenFile>,
+        upload: Upload,
         unnamed: &Entry,
         (parent, name): (FileId, &[u8]),
     ) -> Result<NamedFile> {
-        // The upload leaves the last few pieces for the transaction to store.
-        let upload = self.context.sender.upload_rest(open).await?;
         let (unnamed, name) = (unnamed.clone(), name.to_vec());
         let kind = ChangeKind::Content(upload.unstored_bytes());
         let tree = Arc::clone(&self.context.tree);
