@@ -1,15 +1,20 @@
-//! Decides which process may borrow the witness's vote in the name of a node, if the node's machine was copied.
+//! On the witness: decides which process may borrow its vote in the name of a node, if the node's machine was copied.
 //!
-//! A *clone* is a second process that runs as the same node, such as a copied virtual machine. By its files it looks
-//! like the node after a restart. Only the times of the requests (`x`) tell the two cases apart:
+//! The witness is the third machine of a two-node Raft cluster. A node that has lost the other one *borrows* the
+//! witness's vote, and then commits alone. Two things in the witness's [`WitnessRecord`] limit that: a borrower must know
+//! the witness's present Raft id, `voter`, and its log must reach the `floor`, an entry that is known to be committed.
+//!
+//! A *clone* is a second process that runs as the same node, such as a copied virtual machine. It must not borrow, but by
+//! its files it looks like the node after a restart. Only the times of the requests (`x`) tell the two cases apart:
 //!
 //! ```text
 //! restart:  old  x   x   x                    clone:  old  x   x   x   x   x
 //!           new              x   x   x                new        x   x   x
 //! ```
 //!
-//! So [`Callers`] lists the processes that have asked lately. Among *twins*, which are processes of the same node, only
-//! the one with the highest [`Process::rank`] may borrow. [`Callers::judge`] has the cases.
+//! So [`Callers`] lists the processes that have asked lately, and forgets each when it has been silent for too long.
+//! Among *twins*, which are processes of the same node, only the one with the highest [`Process::rank`] may borrow.
+//! [`Callers::judge`] has the cases.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -21,12 +26,13 @@ use litefs_py_base::{EntryId, NodeId};
 struct Process {
     id: u64,
     node: NodeId,
-    /// The process's own report of the evidence that it is no clone: it has held the vote, or replicates with the other
-    /// node. It is `Clone` if the witness has told it before that it is one.
+    /// The process's own report of how much evidence it has that it is the real node. In ascending order: `Clone` (the
+    /// witness has called it one before), `New`, `Proven` (it has held the vote, or replicated with the other node) and
+    /// `Paired` (it is replicating with the other node now).
     credibility: Credibility,
-    /// The Raft voter id that the process knows the witness by, if any. The witness gets a new id with each vote.
+    /// The Raft id that the process knows the witness by. The witness gets a new one each time that it is made a voter.
     voter: Option<NodeId>,
-    /// Whether its log had the record's *floor*, the last entry that is known to be committed, at its last request.
+    /// Whether its log reached the floor at its last request.
     reaches_floor: bool,
     /// The last committed entry that it has reported, or `None` if it was not allowed to borrow then.
     committed: Option<EntryId>,
@@ -52,6 +58,16 @@ impl Process {
     /// only breaks a tie.
     fn rank(&self, record: &WitnessRecord) -> impl Ord + use<> {
         (self.is_eligible(record), self.credibility, Reverse(self.first_request), self.id)
+    }
+
+    /// Whether this process was still running after `other` had begun to ask.
+    fn certainly_ran_beside(&self, other: &Self) -> bool {
+        self.known_alive > other.first_request
+    }
+
+    /// Like [`Self::certainly_ran_beside`], but also true if a request of this process may only have arrived late.
+    fn may_have_run_beside(&self, other: &Self) -> bool {
+        self.last_request > other.first_request
     }
 
     /// Returns the new value of `known_alive`, given the `next` request of the process.
@@ -112,7 +128,8 @@ impl Callers {
         recognition
     }
 
-    /// The last entry that any process which could borrow this record's vote has reported as committed.
+    /// The last entry that any eligible process has reported as committed. The witness raises its floor to that. What a
+    /// clone reports does not count.
     pub fn committed(&self, record: &WitnessRecord) -> Option<EntryId> {
         let eligible = self.0.iter().filter(|process| process.is_eligible(record));
         eligible.filter_map(|process| process.committed).max()
@@ -122,14 +139,14 @@ impl Callers {
     ///
     /// | Case | Result | May borrow |
     /// |---|---|---|
-    /// | It says that it is a clone, or a superior twin has certainly run since it began | `Clone` | No |
-    /// | There is a superior twin, which may be its ended predecessor | `Contested` | When that is forgotten |
+    /// | It says that it is a clone, or a superior twin has certainly run beside it | `Clone` | No |
+    /// | There is a superior twin, which may be itself before a restart | `Contested` | Once that twin is forgotten |
     /// | It is not eligible, while a process of either node is | `Behind` | No |
-    /// | Another twin has asked since it began | `Original` | Yes |
+    /// | A twin may have run beside it. This only causes a warning, so it needs no proof. | `OriginalWithClone` | Yes |
     /// | Otherwise | `Sole` | Yes |
     ///
     /// A twin is *superior* if it is eligible and ranks higher. If no process is eligible, the last two rows apply to an
-    /// ineligible one too, and the lender still checks the floor before it lends.
+    /// ineligible one too. The floor is checked once more when a process really asks for the vote.
     fn judge(&self, process: &Process, record: &WitnessRecord) -> Recognition {
         let twins = || self.0.iter().filter(|other| other.is_twin_of(process));
         let superior_twins = || {
@@ -137,17 +154,16 @@ impl Callers {
                 .filter(|twin| twin.is_eligible(record) && twin.rank(record) > process.rank(record))
         };
         let is_any_other_eligible = self.0.iter().any(|other| other.is_eligible(record));
-        let began = process.first_request;
 
         if process.credibility == Credibility::Clone
-            || superior_twins().any(|twin| twin.known_alive > began)
+            || superior_twins().any(|twin| twin.certainly_ran_beside(process))
         {
             Recognition::Clone
         } else if superior_twins().next().is_some() {
             Recognition::Contested
         } else if !process.is_eligible(record) && is_any_other_eligible {
             Recognition::Behind
-        } else if twins().any(|twin| twin.last_request > began) {
+        } else if twins().any(|twin| twin.may_have_run_beside(process)) {
             Recognition::OriginalWithClone
         } else {
             Recognition::Sole
@@ -156,16 +172,16 @@ impl Callers {
 
     /// Forgets a process whose connection has ended, so that its successor after a restart need not wait for its expiry.
     ///
-    /// The process is kept if a twin may have run beside it. That twin may be a clone, which must not get to borrow
-    /// merely because a connection broke. `last_request` proves no overlap, but erring here only makes the twin wait.
+    /// The process is kept if it may have run beside a twin. That twin may be a clone, which must not get to borrow
+    /// merely because a connection broke. This needs no proof either, because a mistake only makes the twin wait.
     pub fn hang_up(&mut self, id: u64) {
         let Some(ended) = self.0.iter().find(|process| process.id == id) else { return };
-        let ran_beside_it = |other: &Process| {
+        let may_be_unexposed_clone = |other: &Process| {
             other.is_twin_of(ended)
                 && other.credibility != Credibility::Clone
-                && other.first_request < ended.last_request
+                && ended.may_have_run_beside(other)
         };
-        if !self.0.iter().any(ran_beside_it) {
+        if !self.0.iter().any(may_be_unexposed_clone) {
             self.0.retain(|process| process.id != id);
         }
     }

@@ -1,9 +1,11 @@
 //! All decisions of a witness, the third machine that lends its Raft vote to one of two nodes.
 //!
-//! The witness keeps one record, which names the *holder* of the vote. A node borrows the vote by a *swap*
-//! (compare-and-swap) to a record with itself as the holder, and can then commit without the other node. The store
-//! passes each [`Question`] to [`Lender::answer`], which decides whether its swap is allowed. The clock and the disk
-//! are arguments, so that tests run the same code.
+//! The witness keeps one record with these fields: the `holder` of the vote; `voter`, the witness's id in Raft, which is
+//! new each time that it is made a voter; the `floor` (see below); and `generation`, the record's version.
+//!
+//! A node borrows the vote by a *swap* (compare-and-swap on the generation) to a record with itself as the holder, and
+//! can then commit without the other node. Each [`Question`] goes to [`Lender::answer`], which decides whether its swap
+//! is allowed. The uptime and the disk are arguments, so that tests run the same code.
 //!
 //! Two kinds of copies of a node must not borrow the vote:
 //!
@@ -76,35 +78,31 @@ impl Lender {
             next.holder.is_none() || (may_borrow && self.reaches_floor(caller.as_ref(), next))
         };
 
-        // Swap in a copy, which replaces `self.record` only when it is on the disk. The swap fails unless `next` has the
-        // generation after the present one.
-        let mut record = self.record.clone();
-        let mut is_swapped = match swap {
-            Some(next) if is_allowed(&next) => record.swap(next),
+        // Swap in a copy, which replaces `self.record` only when it is on the disk.
+        let mut candidate = self.record.clone();
+        let has_candidate_changed = match swap {
+            Some(next) if is_allowed(&next) => candidate.swap(next),
             _ => false,
         };
         // `must_write` asks for a test of the disk. After a failed write, the file may have the old or the new record.
         // Writing again with each request ends that doubt, and shows when the disk works again.
-        if is_swapped || must_write || self.fault.is_some() || uptime >= self.write_due {
-            self.fault = write(&record).err().map(|why| why.to_string());
+        if has_candidate_changed || must_write || self.fault.is_some() || uptime >= self.write_due {
+            self.fault = write(&candidate).err().map(|why| why.to_string());
             self.write_due = uptime + WRITE_INTERVAL;
-            if self.fault.is_some() {
-                is_swapped = false;
-            }
         }
+        let is_swapped = has_candidate_changed && self.fault.is_none();
         if is_swapped {
-            let holder = record.holder.map(|node| node.0);
-            tracing::info!(generation = record.generation, holder, "the record has changed");
-            self.record = record;
+            let holder = candidate.holder.map(|node| node.0);
+            tracing::info!(generation = candidate.generation, holder, "the record has changed");
+            self.record = candidate;
         }
-        let record = self.record.clone();
-        let fault = self.fault.clone();
         Answer {
-            record,
+            record: self.record.clone(),
             is_swapped,
             unix_ms: signed_unix_ms(),
-            fault,
+            fault: self.fault.clone(),
             recognition,
+            // The caller repeats this in its next request, which proves to `Callers` that it was running now.
             receipt: receipt_at(uptime),
         }
     }
@@ -140,7 +138,7 @@ impl Lender {
             cov_mark::hit!(resumed_witness_waits);
             return Recognition::Starting;
         }
-        // Raise the floor to the latest commit that any node has reported, also during the wait above.
+        // Raise the floor to the latest commit that any node has reported. That includes those reported during the wait.
         self.record.floor = self.record.floor.max(self.callers.committed(&self.record));
         recognition
     }

@@ -1,7 +1,8 @@
 //! The protocol between a node and its witness, the third machine that lends its Raft vote to one of two nodes.
 //!
 //! A request reads the witness's record, which names the holder of the vote, and may *swap* it (compare-and-swap). Each
-//! message is one frame of JSON. A [`Question`] travels in an [`AuthenticatedQuestion`], and gets one [`Reply`].
+//! message is one frame of JSON. The request is a [`Question`], wrapped with a secret. The witness sends one [`Reply`],
+//! which has the [`Answer`] unless the secret was wrong.
 //!
 //! A running node also describes itself in each request ([`Caller`]). From that the witness recognises two kinds of
 //! copies, which must not borrow the vote: a *clone*, which is a second process that runs as the same node, and a
@@ -45,7 +46,8 @@ pub struct Caller {
     pub credibility: Credibility,
     /// The silence after which the witness may take the process for dead. It asks again well within this time.
     pub silence_max_ms: u64,
-    /// The id under which the witness is a Raft voter in this node's cluster, or `None` if the node knows of no such vote.
+    /// The witness's own id as a Raft voter, as this node knows it. The id is new each time that the witness is made a
+    /// voter, and `None` while it is none.
     pub voter: Option<NodeId>,
     /// The last entry of the node's Raft log.
     #[serde(rename = "last")]
@@ -91,12 +93,13 @@ pub enum Recognition {
     OriginalWithClone,
     /// The witness has not run for long enough to have heard all processes.
     Starting,
-    /// Another running process has the floor in its log and knows the witness's present vote, and this one does not.
+    /// Its log does not reach the floor, or it lacks the witness's present voter id, while another process has both.
     Behind,
-    /// Another process of its node ranks higher, and may still be running. The rank goes by [`Credibility`], and then by
-    /// which process asked first.
+    /// Another process of its node ranks higher, by [`Credibility`] and then by having asked first. That one has asked
+    /// lately, but may have ended since, as in a restart.
     Contested,
-    /// Another process of its node ranks higher, and both have run at the same time.
+    /// Another process of its node ranks higher, and its receipts ([`Answer::receipt`]) prove that both have run at the
+    /// same time.
     Clone,
 }
 
@@ -146,10 +149,11 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Checks that the cluster which has registered the witness under `id` could change the record: no other cluster owns
-    /// the witness, and its disk works.
-    pub fn check_usable(&self, id: u64) -> Result<(), WitnessError> {
-        if let Some(other) = self.record.owner.as_ref().filter(|owner| owner.id != id) {
+    /// Checks that a cluster could change the record: no other cluster owns the witness, and its disk works.
+    /// `registration_id` is the random number that the cluster has chosen when the witness was added to it.
+    pub fn check_usable(&self, registration_id: u64) -> Result<(), WitnessError> {
+        if let Some(other) = self.record.owner.as_ref().filter(|owner| owner.id != registration_id)
+        {
             return Err(WitnessError::OtherCluster(other.cluster.clone()));
         }
         match &self.fault {

@@ -131,7 +131,7 @@ impl WitnessRecord {
     /// Returns this record with the generation that lets it replace `present`.
     #[must_use]
     pub fn following(&self, present: &Self) -> Self {
-        Self { generation: present.successor().generation, ..self.clone() }
+        Self { generation: present.next_generation(), ..self.clone() }
     }
 
     /// Returns the next record with all content removed. The witness then lends nothing, and any cluster may add it.
@@ -140,7 +140,12 @@ impl WitnessRecord {
         Self::default().following(self)
     }
 
+    /// The generation that a record needs in order to replace this one.
+    pub fn next_generation(&self) -> u64 {
+        self.generation.saturating_add(1)
+    }
+
     fn successor(&self) -> Self {
-        Self { generation: self.generation.saturating_add(1), ..self.clone() }
+        Self { generation: self.next_generation(), ..self.clone() }
     }
 }

@@ -5,7 +5,7 @@
 //! an *instance*. Only an outage lasts. All other incidents here are *momentary*: they end when they begin. The level is
 //! `Safe` for planned work, and `AtRisk` if the operator should look at it.
 
-use super::planned_stops::excusing_stop;
+use super::planned_stops::recent_planned_stop;
 use super::{IncidentEntry, IncidentList};
 use litefs_py_base::NodeId;
 use litefs_py_base::console::{Incident, IncidentKind};
@@ -31,7 +31,12 @@ pub struct ApplyContext<'a> {
 
 impl ApplyContext<'_> {
     /// Builds a momentary incident whose text is the application's name followed by `what`.
-    pub(super) fn incident(&self, kind: IncidentKind, application: &str, what: &str) -> Incident {
+    pub(super) fn momentary_incident(
+        &self,
+        kind: IncidentKind,
+        application: &str,
+        what: &str,
+    ) -> Incident {
         let text = format!("{application} {what}");
         Incident::new(kind, application, &text, self.now_ms, self.own_name).momentary()
     }
@@ -42,24 +47,24 @@ impl ApplyContext<'_> {
     }
 
     /// Builds the open incident of an application that has been down since `since_ms`.
-    pub(super) fn outage(
+    pub(super) fn outage_incident(
         &self,
         application: &str,
         what: &str,
         level: SafetyLevel,
         since_ms: i64,
     ) -> Incident {
-        let incident = self.incident(IncidentKind::ApplicationLost, application, what);
+        let incident = self.momentary_incident(IncidentKind::ApplicationLost, application, what);
         Incident { level, since_ms, until_ms: None, ..incident }
     }
 
-    /// Returns the level for the loss of the instance on `node`.
+    /// Returns the level of an outage of the instance on `node`. It is `Safe` if `node` or this node was shut down on
+    /// purpose lately, unless the history has `node` as lost.
     ///
-    /// It is `AtRisk` if the history has `node` as lost. Otherwise it is `Safe` if `node` or this node was shut down on
-    /// purpose. This node's shutdown counts because the whole cluster may have been shut down, and then the last node
-    /// had no quorum to which it could return its grants. In that case, nobody was running to record `node` as lost.
-    pub(super) fn level_of_loss(&self, node: &str, list: &IncidentList) -> SafetyLevel {
-        let is_stopped = |node| excusing_stop(node, list, self.now_ms).is_some();
+    /// This node's own shutdown counts because of this case: the whole cluster is shut down, `node` last. It has no
+    /// quorum then, so it cannot return its grants, and nobody hears of its stop. The grants expire after the next start.
+    pub(super) fn outage_level(&self, node: &str, list: &IncidentList) -> SafetyLevel {
+        let is_stopped = |node| recent_planned_stop(node, list, self.now_ms).is_some();
         let is_lost =
             list.find_open(IncidentKind::Problem(ProblemKind::MemberLost), node).is_some();
         if !is_lost && (is_stopped(node) || is_stopped(self.own_name)) {
@@ -73,7 +78,7 @@ impl ApplyContext<'_> {
     ///
     /// For example, a lease of 5 s expires at second 60, which gives 55. If `node` has been lost since 52, it is 52. If
     /// the application was only started at 53, it is 53.
-    pub(super) fn last_running_ms(
+    pub(super) fn estimate_outage_start_ms(
         &self,
         application: &str,
         node: &str,
@@ -108,42 +113,51 @@ impl ApplyContext<'_> {
         earlier.map(|entry| entry.incident.since_ms).max()
     }
 
-    /// Builds a momentary incident of a failure, with advice for the operator.
-    pub(super) fn failure(&self, application: &str, what: &str, level: SafetyLevel) -> Incident {
+    /// Builds a momentary incident of the kind `Failover`, with advice for the operator. That kind stands for any start
+    /// after a failure, also on the same machine, and for the failure of an application that runs on every machine.
+    pub(super) fn failover_incident(
+        &self,
+        application: &str,
+        what: &str,
+        level: SafetyLevel,
+    ) -> Incident {
         let next_step = format!("find the cause with litefs-py app logs {application}");
-        let incident = self.incident(IncidentKind::Failover, application, what);
+        let incident = self.momentary_incident(IncidentKind::Failover, application, what);
         Incident { level, next_step: Some(next_step), ..incident }
     }
 
-    /// Describes a change of an application that runs on every machine at once: the first failure on a machine, or a new
-    /// active machine (the one with the floating address). Returns `None` for any other change.
-    pub(super) fn change_on_every_machine(
+    /// Describes a change of an application that runs on every machine at once: the first failure on a machine, or an
+    /// active machine (the one with the floating address) where there was none. Returns `None` for any other change.
+    pub(super) fn every_machine_incident(
         &self,
         name: &str,
         before: &Application,
         after: &Application,
     ) -> Option<Incident> {
-        let is_first = |(node, _): &&(NodeId, String)| before.failures_on(*node) == 0;
-        if let Some((node, why)) = after.last_failure.as_ref().filter(is_first)
+        if let Some((node, why)) = &after.last_failure
+            && before.failures_on(*node) == 0
             && after.failures_on(*node) > 0
         {
             let what = format!("failed on {}: {why}", (self.name_of)(*node));
-            return Some(self.failure(name, &what, SafetyLevel::AtRisk));
+            return Some(self.failover_incident(name, &what, SafetyLevel::AtRisk));
         }
-        // Only a change from no active machine to one is recorded.
         let (active_before, active_after) = (before.holder(), after.holder());
         let (None, Some(active)) = (active_before, active_after) else { return None };
         let what = format!("has {} as its active machine", (self.name_of)(active));
-        Some(self.incident(IncidentKind::ApplicationMoved, name, &what))
+        Some(self.momentary_incident(IncidentKind::ApplicationMoved, name, &what))
     }
 
     /// Builds the incident of a *release* (an addition, update, rollback or restore of the application) that has ended.
     /// Returns `None` if it needs none.
-    pub(super) fn release(&self, application: &str, release: &Release) -> Option<Incident> {
+    pub(super) fn release_incident(
+        &self,
+        application: &str,
+        release: &Release,
+    ) -> Option<Incident> {
         let Release { number, kind, outcome, failure, .. } = release;
         let why = failure.as_ref().map_or_default(|why| format!(": {why}"));
         let what = format!("release {number} ({}): {}{why}", kind.as_str(), outcome.label());
-        let incident = self.incident(IncidentKind::Release, application, &what);
+        let incident = self.momentary_incident(IncidentKind::Release, application, &what);
         let next_step =
             format!("read litefs-py app history {application} and app logs {application}");
         match (kind, outcome) {
@@ -178,8 +192,8 @@ mod tests {
         };
         let mut list = IncidentList::default();
         for (node, since_ms) in [(on("n2", None), 55_000), (on("n1", Some(1000)), 1000)] {
-            assert_eq!(node.last_running_ms("shop", "n1", 5000, &list), since_ms);
-            list.merge([node.to_entry(node.outage(
+            assert_eq!(node.estimate_outage_start_ms("shop", "n1", 5000, &list), since_ms);
+            list.merge([node.to_entry(node.outage_incident(
                 "shop",
                 "went down",
                 SafetyLevel::AtRisk,

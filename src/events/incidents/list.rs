@@ -6,8 +6,8 @@
 //! result in any order, like a CRDT.
 //!
 //! Two entries are the same incident if they stem from the same Raft log entry and have the same subject. Entries from
-//! outside the log are the same if they have the same kind and subject, and their times overlap. An open entry and an
-//! ended one that began later stay apart, though.
+//! outside the log are the same if they have the same kind and subject, and their times overlap. An entry that is still
+//! open has no known end, so it overlaps a later one only if that is open too.
 //!
 //! Each entry also records what has been sent to each *receiver*, a configured destination of notifications such as a
 //! chat or a mail address. So another node can take over the sending without repeating or losing a message.
@@ -20,8 +20,7 @@ use serde::{Deserialize, Serialize};
 use litefs_py_base::console::{Incident, IncidentKind};
 use litefs_py_base::engine::SafetyLevel;
 
-/// How many ended incidents of one class are kept: some 200 KB. There are four classes: hidden or not, and with the time
-/// of a message or without.
+/// How many ended incidents of one [`RetentionClass`] are kept: some 200 KB.
 const ENDED_MAX: usize = 500;
 
 /// How many ended incidents of one class may have the same kind and subject, so that a flapping problem displaces no
@@ -45,13 +44,13 @@ pub struct IncidentEntry {
     /// How far each receiver, by its id, has been notified. One for which no message was attempted is missing.
     #[serde(rename = "told", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub delivery: BTreeMap<String, DeliveryState>,
-    /// The receivers that were configured while the incident lasted, by their ids. Only those are notified of it. Each has
-    /// the times of the messages that it has got, for rate limits. A message about several incidents of one kind and
-    /// subject is noted only in the newest of them.
+    /// For rate limits: when each receiver, by its id, got a message. One about several incidents of one kind and subject
+    /// is noted only in the newest of them. Each receiver that was configured while the incident lasted is listed, if
+    /// only with an empty set, and no other one is notified of it.
     #[serde(rename = "messages_ms", default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub audience: BTreeMap<String, BTreeSet<i64>>,
-    /// Whether the history leaves it out, as it does with the short side effects of an election. Its duration still
-    /// counts towards a notification.
+    pub message_times_ms: BTreeMap<String, BTreeSet<i64>>,
+    /// Whether it is left out when the history is displayed, like the short side effects of an election. Its duration
+    /// still counts towards a notification.
     #[serde(rename = "is_brief", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_hidden: bool,
 }
@@ -76,8 +75,15 @@ pub enum DeliveryState {
 
 impl From<Incident> for IncidentEntry {
     fn from(incident: Incident) -> Self {
-        let (delivery, audience) = Default::default();
-        Self { incident, index: None, described_ms: 0, delivery, audience, is_hidden: false }
+        let (delivery, message_times_ms) = Default::default();
+        Self {
+            incident,
+            index: None,
+            described_ms: 0,
+            delivery,
+            message_times_ms,
+            is_hidden: false,
+        }
     }
 }
 
@@ -86,20 +92,30 @@ impl IncidentEntry {
     #[must_use]
     pub fn for_receivers(mut self, ids: &[String]) -> Self {
         for id in ids {
-            self.audience.entry(id.clone()).or_default();
+            self.message_times_ms.entry(id.clone()).or_default();
         }
         self
     }
 
-    /// Marks the entry as one that the history leaves out.
+    /// Marks the entry as one that is not displayed.
     #[must_use]
     pub fn hidden(self) -> Self {
         Self { is_hidden: true, ..self }
     }
 
-    /// Whether the entry records the time of any message.
-    fn has_message(&self) -> bool {
-        self.audience.values().any(|times| !times.is_empty())
+    /// Whether the receiver with this id may be notified of this incident.
+    pub(crate) fn is_addressed_to(&self, id: &str) -> bool {
+        self.message_times_ms.contains_key(id) || self.delivery.contains_key(id)
+    }
+
+    /// Whether any node has tried to send a message about this incident.
+    pub(super) fn was_notified(&self) -> bool {
+        !self.delivery.is_empty()
+    }
+
+    fn retention_class(&self) -> RetentionClass {
+        let has_message_times = self.message_times_ms.values().any(|times| !times.is_empty());
+        RetentionClass { is_hidden: self.is_hidden, has_message_times }
     }
 
     /// Returns the log index, the subject, and (without an index) the kind. Only entries with equal keys can be the same
@@ -113,7 +129,6 @@ impl IncidentEntry {
     fn is_same_incident(&self, later: &Self) -> bool {
         let overlaps = match self.incident.until_ms {
             Some(until_ms) => later.incident.since_ms <= until_ms,
-            // An open entry does not absorb an ended one that began later, which counts as an incident of its own.
             None => later.incident.is_open(),
         };
         self.key() == later.key() && (self.index.is_some() || overlaps)
@@ -146,14 +161,22 @@ impl IncidentEntry {
         self.incident.since_ms = since_ms;
         self.incident.until_ms = until_ms;
         self.is_hidden &= later.is_hidden;
-        for (receiver, theirs) in later.audience {
-            self.audience.entry(receiver).or_default().extend(theirs);
+        for (receiver, theirs) in later.message_times_ms {
+            self.message_times_ms.entry(receiver).or_default().extend(theirs);
         }
         for (receiver, theirs) in later.delivery {
             let known = self.delivery.entry(receiver).or_insert(theirs);
             *known = theirs.max(*known);
         }
     }
+}
+
+/// The limits on the number of ended incidents apply to each of these four classes separately. So hidden incidents do
+/// not displace displayed ones, and neither displace the times that the rate limits need.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RetentionClass {
+    is_hidden: bool,
+    has_message_times: bool,
 }
 
 /// The incidents that a node knows of, sorted by their start.
@@ -179,7 +202,7 @@ impl IncidentList {
             .filter(move |incident| incident.kind == kind && incident.subject == subject)
     }
 
-    /// The incidents that the history shows, which are all but the hidden ones.
+    /// The incidents that are displayed, which are all but the hidden ones.
     pub fn shown(&self) -> impl Iterator<Item = &Incident> {
         self.0.iter().filter(|entry| !entry.is_hidden).map(|entry| &entry.incident)
     }
@@ -239,10 +262,7 @@ impl IncidentList {
         self.drop_oldest();
     }
 
-    /// Removes the oldest ended incidents beyond the limits. Open ones always stay.
-    ///
-    /// The limits apply to each class separately (see [`ENDED_MAX`]). So hidden incidents do not displace shown ones,
-    /// and the times that the rate limits need are not displaced by either.
+    /// Removes the oldest ended incidents beyond the limits of their [`RetentionClass`]. Open ones always stay.
     fn drop_oldest(&mut self) {
         let mut count_by_subject = BTreeMap::<_, usize>::new();
         let mut count_by_class = BTreeMap::<_, usize>::new();
@@ -253,7 +273,7 @@ impl IncidentList {
             if entry.incident.is_open() {
                 return true;
             }
-            let class = (entry.is_hidden, entry.has_message());
+            let class = entry.retention_class();
             let of_subject = count_by_subject.entry((class, *kind, subject.clone())).or_default();
             *of_subject += 1;
             if *of_subject > SAME_SUBJECT_MAX {

@@ -10,16 +10,20 @@ mod apply_context;
 mod instances;
 mod list;
 mod observer;
+mod outages;
 pub mod planned;
 mod planned_budget;
 mod planned_stops;
+mod prelude;
 #[cfg(test)]
 pub mod testing;
 
 pub use apply_context::ApplyContext;
-pub use instances::{InstanceTracker, end_outages};
+pub use instances::InstanceTracker;
 pub use list::{DeliveryState, IncidentEntry, IncidentList, one_line};
 pub use observer::{ProblemObserver, ReportingScope};
+pub use outages::end_outages;
+pub(crate) use prelude::is_prelude;
 
 /// The names in a problem's subject. That of a problem between members lists them as "n1 and n2".
 fn members_in(subject: &str) -> impl Iterator<Item = &str> {

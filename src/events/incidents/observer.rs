@@ -6,12 +6,14 @@
 //!
 //! 1. It notes in a [`Sighting`] when each problem began and when it went away. Every node does so, and a new leader
 //!    therefore knows the true time at which the old one was lost.
-//! 2. If this is the node that reports, which has a [`ReportingScope`], it opens an incident for each sighting.
-//! 3. When a problem has stayed away for [`SETTLE_MS`], it drops the sighting, and the reporting node ends the
-//!    incident.
+//! 2. If this is the node that reports, which has a [`ReportingScope`], it opens an incident for each sighting, or
+//!    updates the open one.
+//! 3. The reporting node also *adopts* the open incidents that it has no sighting of, so that step 4 can end them.
+//! 4. When a problem has stayed away for [`SETTLE_MS`], it drops the sighting, and the reporting node ends the
+//!    incident. That time does not run while the problem is *masked* (see the rules).
 //!
 //! The status marks a problem as *planned* if a reboot or an update causes it. Such a problem is ignored until its
-//! [`PlannedBudget`] is exhausted. An incident that is shorter than [`BRIEF_MS`] is stored, but hidden from the history.
+//! [`PlannedBudget`] is exhausted. An incident that is shorter than [`BRIEF_MS`] is normally stored, but not displayed.
 //!
 //! # Rules
 //!
@@ -38,7 +40,7 @@ const BRIEF_MS: i64 = 3000;
 const SETTLE_MS: i64 = 5000;
 
 /// The shortest time between two changes of an incident's text.
-const DESCRIPTION_MS: i64 = 10_000;
+const REDESCRIBE_INTERVAL_MS: i64 = 10_000;
 
 /// What the one node that reports for a group of connected nodes may report on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,11 +85,16 @@ pub struct ProblemObserver {
 }
 
 /// What this node has seen of one problem.
+///
+/// | `draft` | `gone_at_ms` | The problem |
+/// |---|---|---|
+/// | `Some` | `None` | is present |
+/// | `Some` | `Some` | was present, and has gone or is masked |
+/// | `None` | `Some` | is known only from an adopted incident |
 struct Sighting {
-    /// The incident that the problem would get, as last seen. `None` if the sighting was adopted from another node's
-    /// open incident.
+    /// The incident that the problem would get, as last seen.
     draft: Option<Incident>,
-    /// Since when the problem has been neither present nor masked. `None` while it is present.
+    /// When the problem went away, was last masked, or was adopted.
     gone_at_ms: Option<i64>,
 }
 
@@ -95,7 +102,7 @@ impl Sighting {
     /// Whether the history lacks an incident for `draft`, given that none is open. A problem that has gone already, such
     /// as one that this node saw before it became the leader, needs one too, unless an ended incident covers it.
     fn should_open(&self, draft: &Incident, is_hidden: bool, list: &IncidentList) -> bool {
-        // Under load, a member often lacks the newest content of large files for a moment.
+        // Under load, a member often lacks the newest content of large files for a moment. That is not even stored.
         if is_hidden && draft.kind == IncidentKind::Problem(ProblemKind::FilesMissing) {
             return false;
         }
@@ -270,7 +277,7 @@ fn is_outdated(open: &IncidentEntry, draft: &Incident, now_ms: i64) -> bool {
     let words = |text: &str| one_line(text).replace(char::is_numeric, "");
     draft.level > open.incident.level
         || (draft.level == open.incident.level
-            && distance_ms(now_ms, open.described_ms) >= DESCRIPTION_MS
+            && distance_ms(now_ms, open.described_ms) >= REDESCRIBE_INTERVAL_MS
             && (words(&draft.text) != words(&open.incident.text)
                 || draft.next_step != open.incident.next_step))
 }
@@ -282,12 +289,13 @@ fn is_masked(kind: ProblemKind, subject: &str, problems: &[SafetyProblem]) -> bo
         ApplicationDown, ApplicationFailed, BackupFailing, MemberLost, MemberNotReady,
     };
     let hides = |other: &SafetyProblem| {
-        let is_absence = matches!(
+        let is_subject_out_of_service = matches!(
             other.kind,
             MemberLost | MemberNotReady | ApplicationDown | ApplicationFailed | BackupFailing
         );
-        is_absence && other.kind != kind
+        is_subject_out_of_service && other.kind != kind
     };
+    // A subject is one name, or those of two members, as in "n1 and n2". Either of these can mask the problem.
     let concerns = |other: &SafetyProblem| members_in(subject).any(|name| name == other.subject);
     kind != MemberLost && problems.iter().any(|other| hides(other) && concerns(other))
 }

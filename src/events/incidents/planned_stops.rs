@@ -45,7 +45,7 @@ impl PlannedStops<'_> {
     /// Whether a member is away on purpose, or has just returned from that.
     pub fn is_away_on_purpose(&self, member: &str) -> bool {
         let is_reachable = self.is_reachable(member);
-        match excusing_stop(member, self.list, self.now_ms) {
+        match recent_planned_stop(member, self.list, self.now_ms) {
             // The member has ended its planned stop, and is unreachable. That is a failure, unless it has only just
             // returned: a third node may have passed the news on before this node has connected to the member.
             Some(Incident { until_ms: Some(until_ms), .. }) if !is_reachable => {
@@ -64,8 +64,9 @@ impl PlannedStops<'_> {
     fn may_have_missed_stop_of(&self, member: &str) -> bool {
         let Status { members, quorum, .. } = self.status;
         let present = members.iter().filter(|member| member.reachable);
-        let stops: Option<Vec<_>> =
-            present.map(|member| excusing_stop(&member.name, self.list, self.now_ms)).collect();
+        let stops: Option<Vec<_>> = present
+            .map(|member| recent_planned_stop(&member.name, self.list, self.now_ms))
+            .collect();
         // Each reachable member must have a recent planned stop.
         let Some(stops) = stops else { return false };
         let Some(last_stop_ms) = stops.iter().map(|stop| stop.since_ms).max() else { return false };
@@ -87,7 +88,7 @@ impl PlannedStops<'_> {
 /// Returns the member's last planned stop, if it still excuses problems. It must be open or have just ended, and all the
 /// member's stops in the last hour must have taken less than ten minutes. Each earlier stop also counts with
 /// [`RETURN_MS`], so a loop of restarts uses the ten minutes up.
-pub(super) fn excusing_stop<'a>(
+pub(super) fn recent_planned_stop<'a>(
     member: &str,
     list: &'a IncidentList,
     now_ms: i64,

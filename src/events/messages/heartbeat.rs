@@ -1,7 +1,8 @@
 //! Decides whether to call the *heartbeat*: the URL of an outside monitor, which raises an alarm when the periodic calls
 //! stop. So a call asserts that the cluster has a leader, and that nothing unplanned has been wrong since the last one.
 
-use super::schedule::{MessageScheduler, WINDOW_MS, is_failure_of};
+use super::first_report::WINDOW_MS;
+use super::schedule::{MessageScheduler, is_failure_of};
 use super::topic::covered_ms;
 use crate::incidents::{ReportingScope, distance_ms};
 use litefs_py_base::console::IncidentKind;

@@ -5,6 +5,7 @@
 
 mod command;
 mod delivery;
+mod first_report;
 mod formats;
 mod heartbeat;
 mod message;

@@ -1,16 +1,19 @@
-//! A [`Series`] is the past of one problem as one *receiver* of notifications knows it. It decides what a message would
-//! say about the problem now, and above all whether the problem is over.
+//! A [`Series`] is all incidents of one problem, such as "backup failing" for "s3", as one *receiver* of notifications
+//! knows them. It decides what a message would say about the problem now, which is a [`Topic`].
 //!
-//! A problem that flaps must not cause a flood. So its repetitions are reported in occasional *summaries*, and its end
-//! only once it has stayed away for longer than it used to. For example, a problem that was gone for 2 minutes between
-//! two of its incidents is over 4 minutes after the last.
+//! An incident has a start and later an end, or is *momentary*, like a failover. For each receiver it goes through the
+//! [`DeliveryState`]s: the message about its start is attempted, then delivered, and then the same for its end.
 //!
-//! `after_ms` is the receiver's setting for how long problems must last before it is notified.
+//! A problem that flaps must not cause a flood. So:
+//! - Its repetitions are reported in *summaries*, whose interval grows with each message in a day.
+//! - It is declared over only when it has stayed away for twice its longest *gap*, the time between two of its incidents.
+//!   For example, a problem that has come back after 2 minutes is over 4 minutes after its last incident.
 
 use std::collections::BTreeSet;
 
 use super::Topic;
-use super::schedule::{DAY_MS, HOUR_MS, MINUTE_MS, WINDOW_MS, window_ms};
+use super::first_report::receiver_window_ms;
+use super::schedule::{DAY_MS, HOUR_MS, MINUTE_MS};
 use crate::incidents::{DeliveryState, IncidentEntry, distance_ms};
 use litefs_py_base::console::IncidentKind;
 
@@ -18,13 +21,18 @@ use litefs_py_base::console::IncidentKind;
 /// outcome. That matters after a change of the leader, because the old one still finishes its deliveries.
 const ATTEMPT_MS: i64 = 12_000;
 
-/// The pause between two summaries grows by this time with each message about the same problem in a day.
+/// The interval of summaries is this time for each message about the same problem in the last day.
 const SUMMARY_STEP_MS: i64 = 5 * MINUTE_MS;
+const SUMMARY_INTERVAL_MS_MIN: i64 = 10 * MINUTE_MS;
 
-/// The incidents of one kind and subject that concern a receiver, oldest first.
+/// The incidents of one kind and subject that concern a receiver, at one moment.
 pub(super) struct Series<'a> {
-    pub receiver_id: &'a str,
+    /// The incidents, oldest first.
     pub entries: Vec<&'a IncidentEntry>,
+    pub receiver_id: &'a str,
+    /// The receiver's setting for how long problems must last before it is notified.
+    pub min_duration_ms: i64,
+    pub now_ms: i64,
 }
 
 impl Series<'_> {
@@ -33,8 +41,9 @@ impl Series<'_> {
         entry.delivery.get(self.receiver_id).copied()
     }
 
-    /// The most urgent state of any entry: an attempted message comes before what the receiver knows already.
-    pub fn most_urgent_state(&self) -> Option<DeliveryState> {
+    /// The state of the whole series, which is that of the entry that is owed the most: a message that has to be repeated,
+    /// or else the news of its end, or else nothing.
+    pub fn delivery_state(&self) -> Option<DeliveryState> {
         self.entries.iter().filter_map(|entry| self.state(entry)).min_by_key(|state| match state {
             DeliveryState::StartAttempted(_) | DeliveryState::EndAttempted(_) => 0,
             DeliveryState::StartDelivered(_) => 1,
@@ -43,10 +52,10 @@ impl Series<'_> {
     }
 
     /// Whether a message about the series may still be on its way.
-    pub fn is_in_flight(&self, now_ms: i64) -> bool {
+    pub fn is_in_flight(&self) -> bool {
         self.entries.iter().any(|entry| match self.state(entry) {
             Some(DeliveryState::StartAttempted(at_ms) | DeliveryState::EndAttempted(at_ms)) => {
-                distance_ms(now_ms, at_ms) < ATTEMPT_MS
+                self.age_ms(at_ms) < ATTEMPT_MS
             }
             _ => false,
         })
@@ -57,89 +66,101 @@ impl Series<'_> {
         self.entries.iter().any(|entry| self.state(entry).is_none())
     }
 
+    /// Whether a message about the problem was attempted, and the one about its end has not been delivered.
+    fn is_end_owed(&self) -> bool {
+        self.delivery_state().is_some_and(|state| state != DeliveryState::EndDelivered)
+    }
+
     /// The times of the messages about this series in the last day.
-    fn message_times_ms(&self, now_ms: i64) -> BTreeSet<i64> {
-        sent_in_last_day(self.entries.iter().copied(), self.receiver_id, now_ms)
+    fn message_times_ms(&self) -> BTreeSet<i64> {
+        sent_in_last_day(self.entries.iter().copied(), self.receiver_id, self.now_ms)
     }
 
     /// The least time from the last message about this series to the next summary.
-    fn summary_pause_ms(&self, now_ms: i64) -> i64 {
-        let count = i64::try_from(self.message_times_ms(now_ms).len()).unwrap_or(i64::MAX);
-        SUMMARY_STEP_MS.saturating_mul(count).max(WINDOW_MS)
+    fn summary_interval_ms(&self) -> i64 {
+        let count = i64::try_from(self.message_times_ms().len()).unwrap_or(i64::MAX);
+        SUMMARY_STEP_MS.saturating_mul(count).max(SUMMARY_INTERVAL_MS_MIN)
     }
 
-    /// Whether that pause has passed.
-    pub fn allows_summary(&self, now_ms: i64) -> bool {
-        let last_ms = self.message_times_ms(now_ms).pop_last();
-        last_ms.is_none_or(|ms| distance_ms(now_ms, ms) >= self.summary_pause_ms(now_ms))
+    /// Whether that interval has passed.
+    pub fn allows_summary(&self) -> bool {
+        let last_ms = self.message_times_ms().pop_last();
+        last_ms.is_none_or(|ms| self.age_ms(ms) >= self.summary_interval_ms())
     }
 
     /// Returns what a message would say about the series now, or `None` if there is nothing to say yet.
-    pub fn topic(&self, after_ms: i64, now_ms: i64) -> Option<Topic> {
-        let last = *self.entries.last()?;
-        // Whether the receiver still expects to hear how this series ends.
-        let awaits_end = self.entries.iter().any(|entry| {
-            self.state(entry).is_some_and(|state| state != DeliveryState::EndDelivered)
-        });
-
-        // A failover that closely follows the message about an earlier one waits as long as a summary would.
-        let is_repeated_failover = last.incident.kind == IncidentKind::Failover
-            && !awaits_end
-            && !self.allows_summary(now_ms);
-        if is_repeated_failover {
+    pub fn topic(&self) -> Option<Topic> {
+        let newest = *self.entries.last()?;
+        if self.is_failover_held_back(newest) {
             return None;
         }
-
-        let mut entries = self.entries.clone();
-        entries.retain(|entry| {
-            awaits_end || self.state(entry).is_some() || is_fresh(entry, after_ms, now_ms)
-        });
-        let is_over = self.is_over(last, longest_pause_ms(&entries), after_ms, now_ms);
-        // The incidents whose end the receiver knows were needed only to measure the pauses.
-        entries.retain(|entry| self.state(entry) != Some(DeliveryState::EndDelivered));
-        Topic::new(entries.into_iter().cloned().collect(), is_over)
+        let relevant = self.relevant_entries();
+        let is_over = self.is_over(newest, longest_gap_ms(&relevant));
+        let to_report = relevant
+            .into_iter()
+            .filter(|entry| self.state(entry) != Some(DeliveryState::EndDelivered));
+        Topic::new(to_report.cloned().collect(), is_over)
     }
 
-    /// Whether a message may say that the problem is over. `last` is its newest incident.
-    fn is_over(
-        &self,
-        last: &IncidentEntry,
-        longest_pause_ms: Option<i64>,
-        after_ms: i64,
-        now_ms: i64,
-    ) -> bool {
-        let Some(until_ms) = last.incident.until_ms else { return false };
+    /// A failover that closely follows the delivered message about an earlier one waits as long as a summary would.
+    fn is_failover_held_back(&self, newest: &IncidentEntry) -> bool {
+        newest.incident.kind == IncidentKind::Failover
+            && !self.is_end_owed()
+            && !self.allows_summary()
+    }
+
+    /// All entries but the old ones that never led to a message, which are no news any more. While the receiver is owed
+    /// the end of the problem, those stay too, because they are repetitions of a problem that it knows of.
+    fn relevant_entries(&self) -> Vec<&IncidentEntry> {
+        let is_end_owed = self.is_end_owed();
+        let entries = self.entries.iter().copied();
+        entries
+            .filter(|entry| is_end_owed || self.state(entry).is_some() || self.is_recent(entry))
+            .collect()
+    }
+
+    /// Whether an incident is open, or has ended within the *window*, the last minutes over which short problems add up
+    /// to a message. A momentary incident stays recent for a day, because a repeated failover may be held back for long.
+    fn is_recent(&self, IncidentEntry { incident, .. }: &IncidentEntry) -> bool {
+        let age_max_ms =
+            if incident.is_momentary() { DAY_MS } else { receiver_window_ms(self.min_duration_ms) };
+        incident.until_ms.is_none_or(|ms| self.age_ms(ms) < age_max_ms)
+    }
+
+    /// Whether a message may say that the problem is over.
+    fn is_over(&self, newest: &IncidentEntry, longest_gap_ms: Option<i64>) -> bool {
+        let Some(until_ms) = newest.incident.until_ms else { return false };
         let was_declared_over = matches!(
-            self.state(last),
+            self.state(newest),
             Some(DeliveryState::EndAttempted(_) | DeliveryState::EndDelivered)
         );
-        if was_declared_over || last.incident.is_momentary() {
+        if was_declared_over || newest.incident.is_momentary() {
             return true;
         }
-        // A problem that has come back before may do so again. It is over only after twice its longest pause (and
-        // at least four times `after`), or when the next summary would be due.
-        let wait_ms = longest_pause_ms
-            .map_or(0, |pause_ms| pause_ms.max(after_ms.saturating_mul(2)).saturating_mul(2));
-        distance_ms(now_ms, until_ms) >= wait_ms.min(self.summary_pause_ms(now_ms))
+        // A problem that has never come back is over at once.
+        longest_gap_ms.is_none_or(|gap_ms| self.age_ms(until_ms) >= self.absence_needed_ms(gap_ms))
+    }
+
+    /// How long a problem that has come back before must stay away to be over: twice its longest gap, and at least four
+    /// times the receiver's minimum duration, but never longer than the interval of summaries.
+    fn absence_needed_ms(&self, longest_gap_ms: i64) -> i64 {
+        let least_ms = self.min_duration_ms.saturating_mul(4);
+        longest_gap_ms.saturating_mul(2).max(least_ms).min(self.summary_interval_ms())
+    }
+
+    fn age_ms(&self, at_ms: i64) -> i64 {
+        distance_ms(self.now_ms, at_ms)
     }
 }
 
-/// Whether an incident that was never reported is recent enough for a message. A momentary one is for a day, because a
-/// repeated failover may wait long for its summary.
-fn is_fresh(IncidentEntry { incident, .. }: &IncidentEntry, after_ms: i64, now_ms: i64) -> bool {
-    let age_ms = incident.until_ms.map_or(0, |ms| distance_ms(now_ms, ms));
-    let age_max_ms = if incident.is_momentary() { DAY_MS } else { window_ms(after_ms) };
-    age_ms < age_max_ms
-}
-
-/// Returns the longest time for which a problem was gone before it came back, going back until a pause of an hour.
-/// Returns `None` if it has not come back within an hour.
-fn longest_pause_ms(entries: &[&IncidentEntry]) -> Option<i64> {
-    let pauses_ms = entries.array_windows().rev().map_while(|[earlier, later]| {
-        let pause_ms = distance_ms(later.incident.since_ms, earlier.incident.until_ms?);
-        (pause_ms < HOUR_MS).then_some(pause_ms)
+/// Returns the longest gap between these incidents, going back from the newest until a gap of an hour. Returns `None` if
+/// the problem has not come back within an hour.
+fn longest_gap_ms(entries: &[&IncidentEntry]) -> Option<i64> {
+    let gaps_ms = entries.array_windows().rev().map_while(|[earlier, later]| {
+        let gap_ms = distance_ms(later.incident.since_ms, earlier.incident.until_ms?);
+        (gap_ms < HOUR_MS).then_some(gap_ms)
     });
-    pauses_ms.max()
+    gaps_ms.max()
 }
 
 /// Collects the times of the messages about these entries that the receiver `id` got in the last day.
@@ -148,6 +169,6 @@ pub(super) fn sent_in_last_day<'a>(
     id: &str,
     now_ms: i64,
 ) -> BTreeSet<i64> {
-    let all = entries.filter_map(|entry| entry.audience.get(id)).flatten().copied();
+    let all = entries.filter_map(|entry| entry.message_times_ms.get(id)).flatten().copied();
     all.filter(|ms| distance_ms(now_ms, *ms) < DAY_MS).collect()
 }

@@ -1,5 +1,8 @@
 //! A [`Topic`] is what one notification says about the incidents of one kind and subject, such as "member lost" and "n2".
-//! It also makes the entries that record in the cluster's history that the message was attempted, or delivered.
+//!
+//! A notification goes to a *receiver*, a configured destination such as a chat. For each incident and receiver, the
+//! cluster's history has a [`DeliveryState`]: the message about the start was attempted, then delivered, and then the
+//! same for the end. The topic also makes the entries that advance this state.
 
 use std::ops::Range;
 
@@ -32,10 +35,12 @@ impl Topic {
         self.entries().map(|entry| &entry.incident)
     }
 
+    /// The worst severity of its incidents.
     pub(super) fn level(&self) -> SafetyLevel {
         self.incidents().map(|incident| incident.level).max().unwrap_or_default()
     }
 
+    /// Whether it is about events without a duration, such as failovers, and not about a problem that lasts.
     pub(super) fn is_momentary(&self) -> bool {
         self.last.incident.is_momentary()
     }
@@ -72,48 +77,46 @@ impl Topic {
         }
     }
 
-    /// Returns the entries to merge into the history before this topic is sent to the receiver `id`. They mark it as
-    /// attempted.
-    pub fn attempted(&self, id: &str, now_ms: i64) -> Vec<IncidentEntry> {
+    /// Returns the entries to merge into the history before this topic is sent. They mark it as attempted.
+    // RENAME attempted -> entries_for_attempt
+    pub fn attempted(&self, receiver_id: &str, now_ms: i64) -> Vec<IncidentEntry> {
         let end = DeliveryState::EndAttempted(now_ms);
-        self.with_states(
-            id,
-            end,
-            if self.is_over { end } else { DeliveryState::StartAttempted(now_ms) },
-        )
+        let last_state = if self.is_over { end } else { DeliveryState::StartAttempted(now_ms) };
+        self.with_states(receiver_id, end, last_state)
     }
 
     /// Returns the entries to merge into the history when the message that was sent at `sent_ms` has arrived.
-    pub fn delivered(&self, id: &str, sent_ms: i64) -> Vec<IncidentEntry> {
-        let last = if self.is_over {
+    // RENAME delivered -> entries_for_delivery
+    pub fn delivered(&self, receiver_id: &str, sent_ms: i64) -> Vec<IncidentEntry> {
+        let last_state = if self.is_over {
             DeliveryState::EndDelivered
         } else {
             DeliveryState::StartDelivered(self.level())
         };
-        let mut entries = self.with_states(id, DeliveryState::EndDelivered, last);
+        let mut entries = self.with_states(receiver_id, DeliveryState::EndDelivered, last_state);
         if let Some(last) = entries.last_mut() {
-            last.audience.entry(id.to_owned()).or_default().insert(sent_ms);
+            // The rate limits count these times.
+            last.message_times_ms.entry(receiver_id.to_owned()).or_default().insert(sent_ms);
             // An incident that a person was told of must be visible in the history.
             last.is_hidden = false;
         }
         entries
     }
 
-    /// Copies the topic's entries, and sets the state of the receiver `id`: to `last` in the last entry, and to
-    /// `earlier` in the others. The states of other receivers are left out, and stay as they are when the copies are
-    /// merged.
+    /// Copies the topic's entries, and sets this receiver's state in each. The states of other receivers are left out, and
+    /// stay as they are when the copies are merged.
     fn with_states(
         &self,
-        id: &str,
-        earlier: DeliveryState,
-        last: DeliveryState,
+        receiver_id: &str,
+        earlier_state: DeliveryState,
+        last_state: DeliveryState,
     ) -> Vec<IncidentEntry> {
-        let note = |entry: &IncidentEntry, state| IncidentEntry {
-            delivery: [(id.to_owned(), state)].into(),
+        let with_state = |entry: &IncidentEntry, state| IncidentEntry {
+            delivery: [(receiver_id.to_owned(), state)].into(),
             ..entry.clone()
         };
-        let earlier = self.earlier.iter().map(|entry| note(entry, earlier));
-        earlier.chain([note(&self.last, last)]).collect()
+        let earlier = self.earlier.iter().map(|entry| with_state(entry, earlier_state));
+        earlier.chain([with_state(&self.last, last_state)]).collect()
     }
 }
 

@@ -7,7 +7,8 @@
 //! - It is checked for a *fork*: entries that contradict those which this node knows to be committed, as a leader that
 //!   was restored from an older copy may send. This node then halts, and keeps its log as it is.
 //! - It is checked for a *conflict*: its previous entry does not match this node's log, which is normal after a change
-//!   of the leader. The conflict is reported to the leader without letting openraft truncate the log.
+//!   of the leader. The conflict is reported to the leader without letting openraft truncate the log. A request that is
+//!   pipelined behind entries of the same stream continues those, and is not checked.
 //! - The *staged files* that its entries refer to are fetched from the leader. A staged file has the pages of a
 //!   transaction that is too large for an entry.
 
@@ -21,7 +22,8 @@ use futures::stream::FuturesOrdered;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::interval;
 
-use super::append_sender::{AppendReply, REQUESTS_IN_FLIGHT_MAX};
+use super::append_link::AppendReply;
+use super::append_sender::REQUESTS_IN_FLIGHT_MAX;
 use super::server::Services;
 use crate::links::{LinkError, Stream};
 use crate::state_machine::Raft;
@@ -125,7 +127,8 @@ impl AppendReceiver<'_> {
         let Some(previous) = append.previous else { return false };
         match self.services.log.id_at(previous.index) {
             Some(local_entry) => local_entry != previous,
-            // The index is purged, or beyond the end of the log. It can still contradict a committed entry by its term.
+            // The index is purged, or beyond the end of the log. It can still contradict a committed entry by its term, which
+            // is the test that `find_fork` makes.
             None => self.services.log.find_fork(append.vote.term, [previous]).is_some(),
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! A new leader searches for that by bisection from the start of its log, with up to a megabyte of entries in each probe
 //! (`next_send` in openraft's `progress/entry/mod.rs`, 0.10.2). It commits nothing meanwhile, which takes seconds
-//! if the follower is far away. But a follower usually lacks only the last entries. So the leader first asks for some of
-//! those at once, and leaves out of its probes whatever the follower has acknowledged.
+//! if the follower is far away. But a follower usually lacks only the last entries. So the leader first asks whether the
+//! follower has some of those, all at once, and leaves out of its probes whatever the follower has acknowledged.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::log::Log;
 use crate::types::{LogId, Types};
 use litefs_py_base::EntryId;
 
-/// The most entries that the leader asks for. They are 1, 2, 4 and so on entries before the end of its log.
+/// The most entries that the leader asks about. They are 1, 2, 4 and so on entries before the end of its log.
 const CANDIDATES_MAX: u32 = 13;
 
 /// An acknowledgement is used only for as long as the network could have delayed it, because a follower can lose its log.
@@ -23,7 +23,7 @@ const AGE_MAX: Duration = Duration::from_millis(500);
 /// What the leader has learned about the log of one follower, ahead of openraft's search.
 #[derive(Default)]
 pub struct ProbeShortcut {
-    /// The entries to ask for, newest first.
+    /// The entries that the follower is asked about, newest first.
     pub candidates: Vec<EntryId>,
     acknowledged: Option<Acknowledged>,
 }

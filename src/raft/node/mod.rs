@@ -189,7 +189,7 @@ impl RaftNode {
             }
             // There are two election timers to enable: openraft's, and this crate's faster one.
             raft.runtime_config().elect(true);
-            self.inner.services.elections.release();
+            self.inner.services.elections.allow_campaigning();
             if is_alone && !founds_group {
                 // No other node can be the leader, so the only voter need not wait for an election timeout.
                 let with_pre_vote = false;

@@ -11,10 +11,9 @@
 //!   *floor*, and lends the vote only to a node whose log reaches the floor. Otherwise node B could be restored from
 //!   last night's image, boot before node A, and lead without the day's transactions.
 //! - **Only one process speaks for a node.** A *clone* is a second process that runs as the same node, on a copy of its
-//!   machine. Each request has a [`ProcessIdentity`], and the witness lends nothing to a process while it hears from
-//!   another one of the same node that has better evidence of being the original, such as replicating with the other
-//!   node. (The mesh likewise refuses a process while another one answers at that member's address.) Otherwise a clone
-//!   that cannot reach its original could borrow the vote, or lead the other nodes in the original's term.
+//!   machine. Each request has a [`ProcessIdentity`], and the witness lends only to the process with the best evidence
+//!   of being the original. Otherwise a clone that cannot reach its original could borrow the vote, or lead the other
+//!   nodes in the original's term.
 
 use std::io;
 use std::sync::Arc;
@@ -24,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::identity::ProcessIdentity;
 use crate::blocking::blocking;
 use crate::config::{CheckRoom, Dial, RaftConfig};
 use crate::log::Log;
@@ -31,9 +31,7 @@ use crate::state_machine::SharedMachine;
 use crate::types::{Payload, Proposal, entry_id};
 use litefs_py_base::{EntryId, NodeId};
 use litefs_py_logic::cluster::{Change, WitnessRegistration};
-use litefs_py_witness::{
-    Answer, Caller, Credibility, Question, Recognition, Witness, WitnessError, WitnessRecord,
-};
+use litefs_py_witness::{Answer, Caller, Question, Witness, WitnessError, WitnessRecord};
 
 /// The time between two requests, as a multiple of [`WitnessLink::base_delay`]: 2 s by default.
 const POLL_FACTOR: u32 = 4;
@@ -99,7 +97,7 @@ pub struct WitnessLink {
 impl WitnessLink {
     pub fn new(config: &RaftConfig, machine: &Arc<SharedMachine>) -> Self {
         Self {
-            // This is 0.5 s for the default of 300 ms, and grows with timeouts that are set for a slower network.
+            // `election.1` is the longest election timeout. So this grows with timeouts that are set for a slower network.
             base_delay: config.election.1 * 5 / 3,
             identity: Mutex::new(ProcessIdentity::new()),
             check_room: Arc::clone(&config.check_room),
@@ -198,13 +196,13 @@ impl WitnessLink {
 
     /// Describes this process and its log for the witness.
     fn caller(&self, last_record: Option<WitnessRecord>, receipt: u64) -> Caller {
-        let ProcessIdentity { process, credibility, voter } = *self.identity.lock();
+        let ProcessIdentity { process, credibility, witness_voter_id } = *self.identity.lock();
         Caller {
             node: self.node,
             process,
             credibility,
             silence_max_ms: (self.base_delay * SILENCE_FACTOR).as_millis() as u64,
-            voter,
+            voter: witness_voter_id,
             committed: self.machine.log.committed(),
             last_entry: self.machine.log.last(),
             last_record,
@@ -253,16 +251,18 @@ impl WitnessLink {
     }
 
     /// The present time on the witness's clock, extrapolated from its last answer, if there was one.
-    pub fn unix_ms(&self) -> Option<i64> {
+    pub fn witness_time_ms(&self) -> Option<i64> {
         self.clock
             .lock()
             .map(|(unix_ms, at)| unix_ms.saturating_add(at.elapsed().as_millis() as i64))
     }
 
+    /// Tells the failure detector, which decides when to borrow the vote, that the process of a node has ended.
     pub fn note_death(&self, node: NodeId) {
         *self.dead.lock() = Some(node);
     }
 
+    /// For the failure detector: takes the news of [`Self::note_death`].
     pub fn take_death(&self) -> Option<NodeId> {
         self.dead.lock().take()
     }
@@ -281,69 +281,4 @@ fn find_registration(log: &Log) -> io::Result<Option<(EntryId, WitnessRegistrati
         }
     }
     Ok(None)
-}
-
-/// What this process tells the witness about itself, so that the witness can tell it from a clone.
-#[derive(Clone, Copy)]
-pub struct ProcessIdentity {
-    /// A random id, which differs between two copies of one machine.
-    pub process: u64,
-    /// The evidence that this process is the real node. The levels are, in ascending order:
-    /// - `Clone`: the witness has called it a clone.
-    /// - `New`: there is no evidence yet.
-    /// - `Proven`: it has held the vote, or has replicated with the other voting node.
-    /// - `Paired`: it is replicating with that node at present.
-    pub credibility: Credibility,
-    /// The witness's id as a Raft voter, or `None` unless this is one of the two nodes that may borrow its vote.
-    pub voter: Option<NodeId>,
-}
-
-impl ProcessIdentity {
-    pub fn new() -> Self {
-        Self { process: rand::random(), credibility: Credibility::New, voter: None }
-    }
-
-    /// Notes that replication with the other node works.
-    pub fn note_steady_contact(&mut self) {
-        self.credibility = Credibility::Paired;
-    }
-
-    /// Notes that replication with the other node does not work well. This lowers `Paired` to `Proven`, and nothing
-    /// else.
-    pub fn note_unsteady_contact(&mut self) {
-        self.credibility = self.credibility.min(Credibility::Proven);
-    }
-
-    /// Notes that this process has borrowed the vote.
-    pub fn note_loan(&mut self) {
-        self.credibility = self.credibility.max(Credibility::Proven);
-    }
-
-    /// Notes the witness's judgement of this process. If that is "clone", the process says so in its later requests, so
-    /// that it still counts as a clone when its original stops. A process that replicates with the other node ignores
-    /// it.
-    pub fn note_recognition(&mut self, recognition: Option<Recognition>) {
-        if recognition == Some(Recognition::Clone) && self.credibility != Credibility::Paired {
-            self.credibility = Credibility::Clone;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_its_partner_clears_a_process_that_was_called_a_clone() {
-        let mut own = ProcessIdentity::new();
-        own.note_recognition(Some(Recognition::Clone));
-        own.note_recognition(Some(Recognition::Sole));
-        own.note_unsteady_contact();
-        assert_eq!(own.credibility, Credibility::Clone);
-        own.note_steady_contact();
-        own.note_recognition(Some(Recognition::Clone));
-        assert_eq!(own.credibility, Credibility::Paired);
-        own.note_unsteady_contact();
-        assert_eq!(own.credibility, Credibility::Proven);
-    }
 }

@@ -74,7 +74,7 @@ impl RaftNode {
         let link = &node.services.witness;
         let parties = LoanParties::from_membership(&membership.borrow_and_update(), node.id);
         // Each request tells the witness which of its votes this node knows of.
-        link.identity.lock().voter = parties.map(|parties| parties.witness);
+        link.identity.lock().witness_voter_id = parties.map(|parties| parties.witness);
 
         let parties_changed = async {
             let differs = |new: &Membership| LoanParties::from_membership(new, node.id) != parties;

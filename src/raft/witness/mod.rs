@@ -1,17 +1,19 @@
-//! Lets one node of a two-node cluster work alone, with the help of a *witness*: a third machine that stores no data
-//! (docs/internals/decisions/a-witness-lends-its-vote.md).
+//! Lets one node of a two-node cluster work alone, with the help of a *witness*: a third machine that stores no
+//! databases, but only one small *record* (docs/internals/decisions/a-witness-lends-its-vote.md).
 //!
-//! openraft has three voters, but no Raft message goes to the witness. A local [`Proxy`] answers for it. Normally the
-//! proxy is stopped, so each commit needs both nodes. A node that loses [`contact`] with the other one, its *partner*,
-//! borrows the vote: it names itself as the holder in the record that the witness keeps, and starts its proxy. It
-//! gives the vote back when the partner has caught up ([`loan`]). [`WitnessLink`] carries the requests to the witness, and
-//! the leader gives the witness its vote and takes it away ([`voting`]). The rules in those modules keep the two nodes
-//! from both working alone, and a restored image or a clone of a node from leading.
+//! The leader makes the witness the third voter in Raft's membership ([`voting`]), but no Raft message goes to it. A
+//! local [`WitnessProxy`] answers for it. Normally the proxy is stopped, so each commit needs both nodes.
+//!
+//! A node that loses [`contact`] with the other one, its *partner*, *borrows* the witness's vote: it names itself as the
+//! holder in the record, and starts its proxy. It gives the vote back when the partner has caught up ([`loan`]).
+//! [`WitnessLink`] carries the requests to the witness. The rules in those modules keep the two nodes from both working
+//! alone, and a restored image or a *clone* (a running copy of a node's machine) from leading.
 //!
 //! This file reports the state of the witness to the other crates. The witness has two kinds of ids. Its *registration
-//! id* is fixed when the operator adds it. Its *voter id* in Raft is new each time that it gets a vote.
+//! id* is fixed when the operator adds it. Its *voter id* (`membership.witness`) is new each time that it is made a voter.
 
 mod contact;
+mod identity;
 mod link;
 mod loan;
 mod loan_task;
@@ -59,7 +61,7 @@ impl RaftNode {
     /// and has answered.
     pub fn witness_unix_ms(&self) -> Option<i64> {
         let votes = self.membership().borrow().witness_votes();
-        if votes { self.inner.services.witness.unix_ms() } else { None }
+        if votes { self.inner.services.witness.witness_time_ms() } else { None }
     }
 
     /// Makes the witness write to its disk now, so that [`Self::witness_report`] says whether it can.
@@ -86,6 +88,7 @@ impl RaftNode {
         let problem = match &answer {
             Err(why) => Some(why.to_string()),
             Ok(answer) => {
+                // `pair` is the two nodes beside which the witness votes.
                 let borrowable_vote =
                     if membership.pair.contains(&own_id) { voter_id } else { None };
                 self.witness_problem(answer, registration.id, borrowable_vote)
@@ -124,10 +127,10 @@ impl RaftNode {
         self.loan_refusal(answer, borrowable_vote?).map(|why| why.to_string())
     }
 
-    /// Why the witness would refuse this node, even if nobody held the vote.
+    /// Why the witness would refuse this node, even if nobody held the vote. There are two sources of refusals.
     fn loan_refusal(&self, answer: &Answer, voter_id: NodeId) -> Option<LoanRefusal> {
-        // The witness has judged this process when it answered, and may have taken it for a clone, for example. But a
-        // log that was behind then may have caught up since.
+        // The first is the `recognition`, in which the witness says whether it takes this process for the real node. Its
+        // `Behind` may be outdated, because the log grows. The second, the record, is checked against the present log.
         if let Some(Err(refusal)) = answer.recognition.map(Recognition::check_may_borrow)
             && refusal != LoanRefusal::Behind
         {

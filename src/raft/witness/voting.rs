@@ -1,18 +1,27 @@
-//! On the leader: makes the witness a Raft voter, and takes its vote away again.
+//! On the leader: makes the witness a Raft voter, and removes it from the voters again.
 //!
-//! The witness is a third machine without data. It keeps a *record* that says which of two nodes has borrowed its vote,
-//! and may commit alone. An operator only adds or removes the witness's *registration*, its address and token in the
-//! replicated state. The leader then calls [`RaftNode::adjust_witness`] repeatedly, and each call takes one step:
+//! The witness is a third machine without databases, which breaks the tie in a cluster of two nodes. When one node is
+//! lost, the other *borrows* the witness's vote, and commits alone. The witness keeps one [`WitnessRecord`]:
+//!
+//! - `owner`: the cluster that uses the witness.
+//! - `voter`: the witness's id in Raft. It is new and random each time that the witness is made a voter, so that an
+//!   earlier borrower, or a restored disk, cannot use what it remembers.
+//! - `holder`: the node that has borrowed the vote.
+//! - `floor`: a committed entry that a borrower's log must reach.
+//! - `generation`: the version of the record, which is changed by compare-and-swap.
+//!
+//! An operator only adds or removes the witness's *registration*, its address and token in the replicated state. The
+//! leader then calls [`RaftNode::adjust_witness`] repeatedly, and each call takes one step:
 //!
 //! | The witness in Raft | Registered | Step |
 //! |---|---|---|
-//! | Absent | Yes | Write a new record. If exactly two nodes vote, add the witness to the voters |
-//! | A learner, left over from a vote | Either | Remove it |
-//! | A voter | No | Take its vote away |
-//! | A voter, but its record is unusable | Yes | Take its vote away, so that it gets a new record and a new vote |
+//! | Absent, and exactly two nodes vote | Yes | Write a new record, and make the witness a voter |
+//! | Absent, with any other number | Yes | Write a record without a voter id, unless it has one like that |
+//! | A learner, because it was a voter | Either | Remove it |
+//! | A voter | No | Remove it |
+//! | A voter, but its record is unusable | Yes | Remove it, so that the first row applies again |
 //!
-//! Every change of the voting nodes takes the witness's vote away too. With each vote, the witness gets a new random
-//! *voter id*, so that an earlier holder of the vote, or a restored disk, cannot use what it remembers.
+//! [`RaftNode::set_voters`] also removes the witness from the voters, whenever the voting nodes change.
 //!
 //! # Rules
 //! - **The witness votes only beside exactly two voting nodes.** A node that has borrowed the vote gives it back when
@@ -74,8 +83,6 @@ impl RaftNode {
         if is_registered && !self.should_replace_record(voter_id).await {
             return Ok(false);
         }
-
-        // Take the vote away.
         if !self.is_partner_in_sync() {
             return Err(failed(&"the witness keeps its vote until both nodes have caught up"));
         }
@@ -102,22 +109,20 @@ impl RaftNode {
     /// Whether the witness's record is unusable, and this process may replace it.
     async fn should_replace_record(&self, voter_id: NodeId) -> bool {
         let link = &self.inner.services.witness;
-        let says_so = |answer: Answer| self.calls_for_new_record(&answer, voter_id);
+        let says_so =
+            |answer: Answer| self.is_record_unusable(&answer, voter_id) && is_trusted(&answer);
         // The cached answer may be outdated, so a fresh one has to confirm it.
         link.last_answer().is_ok_and(says_so) && link.read_record().await.is_ok_and(says_so)
     }
 
-    fn calls_for_new_record(&self, answer: &Answer, voter_id: NodeId) -> bool {
-        let is_for_other_vote = answer.record.voter != Some(voter_id);
-        // Only a witness of an old release does not judge its callers.
-        let Some(recognition): Option<Recognition> = answer.recognition else {
-            return is_for_other_vote;
-        };
-        // The *floor* is the committed entry that a borrower's log must reach. If it is beyond this leader's log, neither
-        // node could borrow. Then both were restored from older copies, or a copy of a node has reported that floor.
-        let is_floor_too_high = answer.record.floor > self.inner.log.last();
-        // If the witness would not lend to this process, this may be the copy, and the record is left to the original.
-        (is_for_other_vote || is_floor_too_high) && recognition.may_borrow()
+    /// Whether neither node could borrow the vote of the witness `voter_id`, with the record in this answer.
+    fn is_record_unusable(&self, answer: &Answer, voter_id: NodeId) -> bool {
+        let has_other_voter_id = answer.record.voter != Some(voter_id);
+        // Both nodes were restored from older copies, or a copy of a node's machine has reported that floor. The floor of
+        // a witness of an old release, which sends no `recognition`, is not checked.
+        let is_floor_beyond_log =
+            answer.recognition.is_some() && answer.record.floor > self.inner.log.last();
+        has_other_voter_id || is_floor_beyond_log
     }
 
     /// Writes a new record for a witness that is not in Raft's membership, and makes it a voter if exactly two nodes
@@ -129,16 +134,13 @@ impl RaftNode {
         cluster: &str,
     ) -> Result<bool, RaftError> {
         let link = &self.inner.services.witness;
-        let gets_vote = membership.voters.len() == 2;
+        let becomes_voter = membership.voters.len() == 2;
 
         // Decide by the cached answer, if possible.
         match link.last_answer() {
             // Waiting for a witness that is down would hold up other changes of the members.
             Err(NoAnswer::Failed(error)) => return Err(failed(&error)),
-            // The record already says that a cluster owns the witness, and that it has no vote.
-            Ok(answer)
-                if !gets_vote && answer.record.owner.is_some() && answer.record.voter.is_none() =>
-            {
+            Ok(answer) if !becomes_voter && is_owned_without_voter_id(&answer.record) => {
                 return Ok(false);
             }
             _ => {}
@@ -147,18 +149,18 @@ impl RaftNode {
         // This fails if the witness belongs to another cluster, or if its disk has failed.
         answer.check_usable(registration.id).map_err(|error| failed(&error))?;
 
-        // This has to come after reading the record. Then, if a later leader has given the witness a vote, either the
+        // This has to come after reading the record. Then, if a later leader has made the witness a voter, either the
         // confirmation fails or the compare-and-swap below does.
         let committed = self.confirm_stable_voters(membership).await?;
 
         // Nodes are numbered from 1, so an id with the top bit set collides with none of theirs.
-        let voter_id = gets_vote.then(|| NodeId(rand::random::<u64>() | 1 << 63));
+        let voter_id = becomes_voter.then(|| NodeId(rand::random::<u64>() | 1 << 63));
         let record = WitnessRecord {
+            generation: answer.record.next_generation(),
             owner: Some(Owner { id: registration.id, cluster: cluster.to_owned() }),
             voter: voter_id,
+            holder: None,
             floor: Some(committed),
-            // This adds the next generation, which the compare-and-swap needs, and no holder.
-            ..answer.record.emptied()
         };
         if !link.swap_record(record).await.map_err(|error| failed(&error))?.is_swapped {
             return Err(failed(&"the witness has not stored its record"));
@@ -191,4 +193,14 @@ impl RaftNode {
             Err(failed(&"the voters are changing"))
         }
     }
+}
+
+fn is_owned_without_voter_id(record: &WitnessRecord) -> bool {
+    record.owner.is_some() && record.voter.is_none()
+}
+
+/// Whether the witness takes this process for the real node, and would lend to it. If not, this process may run on a copy
+/// of the node's machine, and leaves the record to the real one. A witness of an old release does not say.
+fn is_trusted(answer: &Answer) -> bool {
+    answer.recognition.is_none_or(Recognition::may_borrow)
 }
