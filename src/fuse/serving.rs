@@ -34,7 +34,8 @@ pub trait Filesystem: Send + Sync + 'static {
 
 /// The running workers of a mount.
 pub struct Workers {
-    /// The thread of a queue returns its `io_uring`, which must not be closed before the thread has exited.
+    /// The thread of a queue returns its `io_uring`, which must outlive the thread, because the kernel loses the requests
+    /// that arrive while one is being closed.
     threads: Vec<JoinHandle<(io::Result<()>, Option<Uring>)>>,
 }
 
@@ -148,9 +149,9 @@ impl<F: Filesystem> Worker<F> {
             .run(handle, |is_prodding| self.prod(core, path, is_prodding))
     }
 
-    /// Causes a harmless request (statfs) on a core in the background, unless `is_prodding` says that one is under way.
-    /// A request that finds no free buffer waits in the kernel. Adding buffers does not deliver it, but answering any
-    /// other request does. A child process makes the call, so that a killed daemon never waits for its own answer.
+    /// Unblocks a core's queue. A request that found no free buffer there waits in the kernel, which delivers it only when
+    /// another request is answered. So this causes a harmless one (statfs) in the background, unless `is_prodding` says that
+    /// one is under way. A child process makes the call, so that a killed daemon never waits for its own answer.
     ///
     /// Nothing can run on a core that is offline, so this does nothing then. The daemon's watchdog wakes the thread of
     /// each online core periodically, so the thread gets here again when its core is back.

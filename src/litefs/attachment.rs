@@ -3,13 +3,14 @@
 //!
 //! When LiteFS attaches to a primary, it overwrites every database that differs, without a warning. After a failover,
 //! that would destroy transactions that only this node has. LiteFS learns who the primary is from the daemon, which
-//! stands in for Consul. So the daemon names a new primary only once `Litefs::attachment.allowed` has that primary's
+//! stands in for Consul. So the daemon names a new primary only once `Litefs::attachment.allowed_tenure` has that primary's
 //! tenure. [`keep_attached`] runs on every node, and does this for each new primary:
 //!
 //! 1. It closes LiteFS's connections to the previous primary, so that the databases stop changing.
 //! 2. It sends the *position* (last transaction id and checksum) of each database to the new primary for comparison.
 //! 3. It *sets aside* each database that may have other transactions: it stores a copy that the operator can export.
 //! 4. It allows the attachment.
+//! 5. Once LiteFS has overwritten the databases that differed, it stores the tenure, because elections prefer later ones.
 //!
 //! | The primary's answer for a database | Set aside | Overwritten by LiteFS |
 //! |---|---|---|
@@ -19,7 +20,7 @@
 //! | `Lacking`: it has no such database | yes | no |
 //!
 //! The primary is the *holder* of the lease in the Raft log. A *tenure* is one node's time as primary, and is identified
-//! by a number that rises with each new primary.
+//! by `Holder::period_number`, which rises with each new primary.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,7 +32,7 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
 use super::calls::CompareCall;
-use super::data::set_litefs_aside;
+use super::data::set_database_aside;
 use super::error::SetAsideError;
 use super::node::Litefs;
 use super::positions::{Comparison, Positions};
@@ -82,7 +83,7 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
         if let Some(holder) = holder {
             // Steps 1 to 4, if another node has become the primary.
             if !litefs.may_attach_to(&holder) && holder.node != litefs.node_id {
-                *litefs.attachment.allowed.lock() = None;
+                *litefs.attachment.allowed_tenure.lock() = None;
                 litefs.tunnels.close_all();
                 to_overwrite = litefs.allow_attachment(&holder, last_tenure).await;
             }
@@ -94,7 +95,7 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
             }
         } else {
             // The lease is vacant. LiteFS cannot acquire it while it waits on its connection to the old primary.
-            let was_allowed = litefs.attachment.allowed.lock().take().is_some();
+            let was_allowed = litefs.attachment.allowed_tenure.lock().take().is_some();
             if was_allowed {
                 litefs.tunnels.close_all();
             }
@@ -108,7 +109,7 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
 
 impl Litefs {
     fn may_attach_to(&self, holder: &Holder) -> bool {
-        *self.attachment.allowed.lock() == Some(holder.period_number)
+        *self.attachment.allowed_tenure.lock() == Some(holder.period_number)
     }
 
     /// Whether this node is the primary of the holder's tenure, or follows it. A replica follows only when LiteFS has
@@ -161,7 +162,7 @@ impl Litefs {
             if *is_recovered {
                 match self.compare_and_set_aside(holder, last_tenure).await {
                     Ok(to_overwrite) => {
-                        *self.attachment.allowed.lock() = Some(holder.period_number);
+                        *self.attachment.allowed_tenure.lock() = Some(holder.period_number);
                         return to_overwrite;
                     }
                     Err(error) if logged.is_none_or(|at| at.elapsed() > LOG_INTERVAL) => {
@@ -233,7 +234,7 @@ impl Litefs {
         let copying =
             tokio::task::spawn_blocking(move || set_all_aside(&directory, &aside, to_set_aside));
         let new_copies = copying.await??;
-        self.attachment.set_aside.fetch_add(new_copies, Ordering::Relaxed);
+        self.attachment.set_aside_count.fetch_add(new_copies, Ordering::Relaxed);
         // The copies are consistent only if LiteFS wrote nothing meanwhile, as a primary or as an attached replica.
         let after_copy = self.current_status(COMPARE_TIMEOUT).await;
         if after_copy.primary || after_copy.attached_to.is_some() {
@@ -260,7 +261,8 @@ fn set_all_aside(
     let mut new_copies = 0;
     for ToSetAside { name, position, why } in databases {
         let database = DatabaseName::new(name.clone())?;
-        let copied = set_litefs_aside(directory, &database, position, aside, &why, unix_seconds());
+        let copied =
+            set_database_aside(directory, &database, position, aside, &why, unix_seconds());
         let copied = copied.map_err(|source| SetAsideError::Io { name: name.clone(), source })?;
         // It is `None` if an earlier attempt has made the copy at this position already.
         if let Some(place) = copied {

@@ -123,14 +123,14 @@ pub struct LeaseState {
 #[derive(Default)]
 pub struct AttachmentState {
     /// The tenure of the primary to which LiteFS may attach. `None` until the databases have been compared.
-    pub allowed: Mutex<Option<u64>>,
+    pub allowed_tenure: Mutex<Option<u64>>,
     /// Whether the commits that a killed LiteFS left in its WALs are recovered. The lock is held during that recovery,
     /// and while the databases are compared.
     pub is_recovered: tokio::sync::Mutex<bool>,
     /// The last tenure in which LiteFS here was primary, or had everything that the primary had.
     pub last_tenure: Mutex<Option<u64>>,
     /// How many databases were set aside since the daemon started.
-    pub set_aside: AtomicU64,
+    pub set_aside_count: AtomicU64,
 }
 
 /// The background tasks and the signals that end them.
@@ -308,7 +308,7 @@ impl Litefs {
     /// Returns how many databases were set aside since the daemon started.
     #[must_use]
     pub fn number_set_aside(&self) -> u64 {
-        self.attachment.set_aside.load(Ordering::Relaxed)
+        self.attachment.set_aside_count.load(Ordering::Relaxed)
     }
 
     #[must_use]

@@ -8,7 +8,9 @@
 //!    continues in the background.
 //!
 //! The operator's answer is a [`Told`]: `Done` if the change is complete, and `Accepted` if it is still going on. The
-//! *roster* is this node's copy of Raft's list of members, and the *mesh* is its set of connections to them.
+//! *roster* is this node's copy of Raft's list of members, which `current_members` returns once it has caught up. The
+//! *mesh* is the set of connections to them. A voter that is removed is first `Leaving`, which can be cancelled, and step 4
+//! makes it `Removed` when that is safe. Until Raft has followed the registry, a member has a *waiting change*.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

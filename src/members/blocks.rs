@@ -22,7 +22,7 @@ use super::steps::Voters;
 use litefs_py_base::{DatabaseName, NodeId, QuorumSet};
 use litefs_py_files::FileError;
 
-/// A change of the voters waits this long for nodes that lack only the last few blocks. Later it is tried each second.
+/// How long a change of the voters waits for nodes that lack only the last few blocks, and for each answer of a node.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -141,8 +141,8 @@ impl MembershipManager {
         format!("a quorum of the new voters needs all large files, but {}", faults.join(" and "))
     }
 
-    /// Tells the block store which members are being removed. Such a member need not say which blocks it has, or a dead
-    /// one could never be replaced.
+    /// Tells the block store which members are being removed. When it fetches a block that only such a member could have,
+    /// and that is unreachable, the block counts as lost. Otherwise a dead member could never be replaced.
     pub(super) fn report_leaving_to_block_store(&self) {
         let state = self.raft.state();
         let leaving = state.registry().nodes().iter().filter(|(_, node)| !node.stays());

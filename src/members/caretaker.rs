@@ -192,7 +192,7 @@ pub async fn maintain_membership(manager: Arc<MembershipManager>) {
         }
         if !manager.leads() {
             // A follower only fetches the reasons why changes of the members wait, for its status.
-            manager.ask_wait_reasons().await;
+            manager.fetch_wait_reasons().await;
             continue;
         }
         adopt_configured_ca(&manager).await;

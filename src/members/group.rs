@@ -197,7 +197,7 @@ impl Group for NodeGroup {
     }
 
     /// The time by which the next sign of a quorum is overdue, or the maximum if this node is out of touch. Unlike
-    /// `in_touch`, this goes by the leader's heartbeats, and not by an open connection.
+    /// [`Self::has_quorum_contact`], this goes by the leader's heartbeats, and not by an open connection.
     fn time_without_quorum_contact(&self) -> Duration {
         let last_heartbeat =
             self.raft.get().and_then(|raft| raft.leader_committed()).map(|(at, _)| at);
@@ -224,6 +224,7 @@ impl Group for NodeGroup {
     fn propose_here(&self, term: u64, command: Command) -> BoxFuture<'_, Result<(), GroupError>> {
         Box::pin(async move {
             let raft = self.raft.running()?;
+            // If the transaction changes its database's page size, the log has to get that change first.
             if let Some(commit) = command.single_commit() {
                 resize_for(raft, commit).await?;
             }

@@ -346,6 +346,7 @@ impl LeaderTracker {
     /// The cause of a change, if the `previous` leader has not handed over.
     fn why_leader_was_lost(&self, previous: NodeId, disconnection: Option<Disconnection>) -> Cause {
         if previous == self.own_id {
+            // This node has stepped down because its quorum was gone.
             Cause::NoQuorum
         } else if disconnection.is_some_and(|disconnection| disconnection.is_dead) {
             Cause::Died
@@ -354,7 +355,8 @@ impl LeaderTracker {
         }
     }
 
-    /// The cause of a change, if `leader` is the first one that this process has seen.
+    /// The cause of a change, if this process has no confirmed predecessor for `leader`. It is `Unseen` for a bystander,
+    /// which cannot know, and `First` in a new cluster.
     fn cause_without_predecessor(&self, leader: NodeId) -> Cause {
         if leader != self.own_id {
             Cause::Unseen

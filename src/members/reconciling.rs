@@ -258,7 +258,7 @@ impl MembershipManager {
     }
 
     /// On a follower: asks the leader why changes wait, if any do.
-    pub(super) async fn ask_wait_reasons(&self) {
+    pub(super) async fn fetch_wait_reasons(&self) {
         let has_waiting_change =
             self.roster.current().members.keys().any(|id| self.waiting_change(*id).is_some());
         let reasons: Option<Reasons> = if has_waiting_change && let Ok(leader) = self.leader() {

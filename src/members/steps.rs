@@ -1,7 +1,7 @@
 //! Computes the steps from Raft's present membership to the wanted one, without any I/O. The leader carries them out.
 //!
 //! The wanted members come from the *registry* in the replicated state, in which each [`Node`] has a role, its
-//! [`Part`]. A member that the registry does not list stays as it is. A new member always begins as a learner.
+//! [`IntendedRole`]. A member that the registry does not list stays as it is. A new member always begins as a learner.
 //!
 //! Only a change of the voters can have to wait, so all other steps come first. Raft changes the voters by way of a joint
 //! configuration (Raft paper, section 6), so several of them may change at once.
@@ -73,6 +73,7 @@ pub fn change_of(node: &Node, votes: bool) -> Option<MemberChange> {
 pub fn changing(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Vec<NodeId> {
     let change =
         |id: &NodeId| Some((change_of(wanted.get(id)?, present.voters.contains(id))?, *id));
+    // `MemberChange` sorts removals and demotions before promotions.
     let changes: BTreeSet<_> = present.members.keys().filter_map(change).collect();
     changes.into_iter().map(|(_, id)| id).collect()
 }
@@ -80,9 +81,8 @@ pub fn changing(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Vec<No
 /// Returns the sets of voters that may come next, the best first: with one of the `changing` members added or removed,
 /// with two, and with all.
 ///
-/// Two changes can be safe together when neither is alone, because a quorum of the new voters needs all large files. If
-/// one voter of three is dead and another lacks files, neither the two that are left nor four with a new one have such
-/// a quorum, but three with the new one do.
+/// Two changes can be safe together when neither is alone, because a quorum of the new voters needs all large files. Say
+/// that A has them, B lacks some, C is dead, and the new D has them. Neither AB nor ABCD has such a quorum, but ABD does.
 pub fn choices(voters: &Voters, changing: &[NodeId]) -> Vec<Voters> {
     let mut changes: Vec<Voters> = changing.iter().map(|id| [*id].into()).collect();
     for (index, one) in changing.iter().enumerate() {
@@ -91,7 +91,7 @@ pub fn choices(voters: &Voters, changing: &[NodeId]) -> Vec<Voters> {
     if changing.len() > 2 {
         changes.push(changing.iter().copied().collect());
     }
-    // One voter has to stay, and lead during the change.
+    // `^` toggles the votes of the members in `change`. One voter has to stay, and lead during the change.
     changes.iter().map(|change| voters ^ change).filter(|next| !next.is_disjoint(voters)).collect()
 }
 

@@ -15,7 +15,7 @@ use litefs_py_mesh::{Call, CallError, HandlerError};
 use litefs_py_raft::RaftError;
 
 /// How long a leader that was elected in place of the chosen node may take to hand over to it.
-const SECOND_TIMEOUT: Duration = Duration::from_secs(10);
+const ONWARD_HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The prefix of the leader's error message to another node if the request cannot be met.
 const REFUSED: &str = "refused: ";
@@ -26,10 +26,10 @@ impl MembershipManager {
         &self,
         leader: NodeId,
         to: Option<NodeId>,
-        asked: &str,
+        requested_by: &str,
         timeout: Duration,
     ) -> Result<NodeId, SwitchoverError> {
-        let request = (to, asked.to_owned());
+        let request = (to, requested_by.to_owned());
         let answer = SwitchoverCall::call(&self.mesh, leader, &request, timeout).await;
         answer.map_err(|error| from_message(&error))
     }
@@ -38,17 +38,17 @@ impl MembershipManager {
     pub(super) async fn answer_switchover(
         &self,
         to: Option<NodeId>,
-        asked: String,
+        requested_by: String,
     ) -> Result<NodeId, HandlerError> {
-        self.switch_over(to, asked).await.map_err(to_message).map_err(HandlerError::failed)
+        self.switch_over(to, requested_by).await.map_err(to_message).map_err(HandlerError::failed)
     }
 
     /// On the leader: hands over to the given voter, or to the one whose log is furthest, and returns the new leader.
-    /// `asked` says who has asked for it, for the cluster's history.
+    /// `requested_by` says who has asked for it, for the cluster's history.
     pub async fn switch_over(
         &self,
         to: Option<NodeId>,
-        asked: String,
+        requested_by: String,
     ) -> Result<NodeId, SwitchoverError> {
         if to.is_none() && self.raft.membership().borrow().voters.len() == 1 {
             let why = "there is no other voter that could lead; add a node, or promote a learner";
@@ -64,7 +64,8 @@ impl MembershipManager {
                 return Err(SwitchoverError::Refused(format!("{name} does not answer: {why}")));
             }
         }
-        let hand_over = || self.leaders.hand_over(to, Cause::Switchover, Some(asked.clone()));
+        let hand_over =
+            || self.leaders.hand_over(to, Cause::Switchover, Some(requested_by.clone()));
         let mut handed = hand_over().await;
         if to != Some(self.own_id) && matches!(handed, Ok(leader) if leader == self.own_id) {
             // The chosen node was too slow, and this one was elected again.
@@ -80,7 +81,9 @@ impl MembershipManager {
         let Some(to) = to.filter(|to| *to != leader) else { return Ok(leader) };
         if self.mesh.is_up(to) && leader != self.own_id {
             // Another node was faster in the election, and can hand over in its turn.
-            return self.ask_to_switch_over(leader, Some(to), &asked, SECOND_TIMEOUT).await;
+            return self
+                .ask_to_switch_over(leader, Some(to), &requested_by, ONWARD_HANDOVER_TIMEOUT)
+                .await;
         }
         // The chosen node died at that moment, and the others elected another.
         let now = self.roster.current().name_of(leader);

@@ -12,7 +12,7 @@ use ureq::{Agent, Proxy};
 
 use super::tls::crypto_provider;
 
-/// Returns the client settings for requests to this URL. Redirects are not followed, and no status is an error. The
+/// Returns the client settings for requests to this URL. Redirects are not followed, and error statuses are ordinary responses. The
 /// system's CAs are trusted, or those that `SSL_CERT_FILE` and `SSL_CERT_DIR` name
 /// (`rustls_native_certs::load_native_certs`).
 pub fn agent_for(url: &str) -> ConfigBuilder<AgentScope> {

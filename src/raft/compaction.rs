@@ -30,7 +30,7 @@ use crate::state_machine::{Raft, SharedMachine};
 use crate::types::witness_of;
 
 /// How long openraft may take to note that the state is durable.
-const NOTE_TIMEOUT: Duration = Duration::from_secs(10);
+const SNAPSHOT_METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The state is made durable after so many entries, however small they are: the next start reads them all.
 const ENTRIES_MAX: u64 = 20_000;
 /// The size of the log is checked this often.
@@ -41,7 +41,7 @@ pub struct Compactor {
     pub raft: Raft,
     pub log: Log,
     /// Keeps checksums of purged entries, by which nodes notice that their logs contradict each other.
-    pub history: Arc<ForkDetector>,
+    pub fork_detector: Arc<ForkDetector>,
     pub machine: Arc<SharedMachine>,
     pub pins: Arc<Pins>,
     pub staged: Arc<dyn StagedFiles>,
@@ -74,9 +74,9 @@ impl Compactor {
         triggered.map_err(|error| failed(&error))?;
         // This takes as long as the databases need to become durable; if that fails, openraft
         // stops.
-        let mut first_not_durable = self.log.watch_first_unsaved_index();
+        let mut first_unsaved = self.log.watch_first_unsaved_index();
         tokio::select! {
-            reached = first_not_durable.wait_for(|index| *index > applied) => {
+            reached = first_unsaved.wait_for(|index| *index > applied) => {
                 reached.map_err(|error| failed(&error))?;
             }
             // The condition is never true, so this branch ends only if openraft stops.
@@ -86,10 +86,14 @@ impl Compactor {
         let noted = status::until(&self.raft, |metrics| {
             metrics.snapshot.as_ref().is_some_and(|id| id.index >= applied)
         });
-        timeout(NOTE_TIMEOUT, noted).await.map_err(|_| RaftError::Timeout(NOTE_TIMEOUT))??;
+        timeout(SNAPSHOT_METRICS_TIMEOUT, noted)
+            .await
+            .map_err(|_| RaftError::Timeout(SNAPSHOT_METRICS_TIMEOUT))??;
         // The newest `keep_bytes` of entries always stay.
-        let goal =
-            self.log.purge_index_to_keep(self.bounds().keep_bytes).map(|index| index.min(applied));
+        let goal = self
+            .log
+            .last_index_before_newest(self.bounds().keep_bytes)
+            .map(|index| index.min(applied));
         *self.purge_goal.lock() = goal;
         self.purge().await
     }
@@ -100,7 +104,7 @@ impl Compactor {
         // 1), so that one large transaction does not force a slow node to take a snapshot.
         let last_beyond_limit = self
             .log
-            .purge_index_to_keep(self.bounds().keep_bytes_max)
+            .last_index_before_newest(self.bounds().keep_bytes_max)
             .unwrap_or(0)
             .saturating_sub(1);
         goal.min(self.last_unneeded().max(last_beyond_limit))
@@ -111,11 +115,11 @@ impl Compactor {
         let staged_before = self.log.staged();
         if let Some(goal) = self.purge_goal() {
             let upto = self.purge_index(goal);
-            let history = Arc::clone(&self.history);
+            let fork_detector = Arc::clone(&self.fork_detector);
             let stored = blocking(move || {
                 // The checksums of some entries (landmarks) are saved first. Otherwise the purge could hide that this log
                 // contradicts another node's.
-                history.save_landmarks();
+                fork_detector.save_landmarks();
                 Ok(())
             });
             stored.await.map_err(|error| failed(&error))?;

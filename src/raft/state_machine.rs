@@ -309,7 +309,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         // Returning an error stops openraft, so temporary ones are retried. `Job::retry` repeats an attempt until that
-        // returns `Ok`, which here wraps the final outcome. The job is named for what the operator sees held up.
+        // returns `Ok`, which here wraps the final outcome. The job's name appears in warnings.
         let attempt = || async {
             match self.shared.make_durable(self.target.clone()).await {
                 Err(error) if is_temporary(&error) => Err(error),

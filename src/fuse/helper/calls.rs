@@ -5,7 +5,7 @@
 //! waits only for a pipe. [`Helper`] is the daemon's side, and [`receive`] is the helper's.
 //!
 //! Each [`HelperCommand`] is one packet on the helper's standard input, a `SOCK_SEQPACKET` socket. It is an encoded
-//! `Option<Call>`, in which `None` asks the helper to watch the daemon, and has descriptors attached.
+//! `Option<HelperCall>`, in which `None` asks the helper to watch the daemon, and has descriptors attached.
 //! For a call, the first descriptor is the pipe for the resulting errno. The descriptors of `/dev/fuse`
 //! follow only if the call needs them, because any copy of them keeps a dead mount alive.
 
@@ -168,7 +168,7 @@ pub(super) enum HelperCommand {
     Watch { stat: File, devices: Vec<Device> },
 }
 
-/// Waits for the next packet. Returns `None` if it is incomplete, or if the daemon has closed the socket.
+/// Waits for the next packet. Returns `None` if it is invalid or has no descriptor, or if the daemon has closed the socket.
 pub(super) fn receive(socket: impl AsFd) -> io::Result<Option<HelperCommand>> {
     let mut packet = vec![0; PACKET_BYTES_MAX];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];

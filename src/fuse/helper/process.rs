@@ -115,7 +115,7 @@ fn await_calls(running: &[RunningCall], mount: &Path, resume_timeout: Duration) 
             && Instant::now() >= deadline
         {
             // The helper cannot answer requests that came over `io_uring`. But only a daemon that runs as root uses
-            // `io_uring`, and root may abort the connection with a forced unmount.
+            // `io_uring`, and root may abort the connection with a forced unmount. A connection that has ended needs none.
             if std::env::var_os(IO_URING_VARIABLE).is_some()
                 && !devices.iter().any(Device::has_ended)
             {

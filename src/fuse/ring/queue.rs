@@ -33,7 +33,8 @@ const SLOTS_MIN: usize = 4;
 /// The poll of the mailbox's eventfd.
 const WOKEN: u64 = u64::MAX;
 /// The poll of `Uring::anchor`, an idle second ring. It never completes. While a poll of a ring is pending, the kernel
-/// cancels all commands of an exiting thread at once, so that no request goes to a slot that nobody serves.
+/// cancels all commands of an exiting thread at once (`io_uring_cancel_generic`). Otherwise its slots would stay available
+/// for some milliseconds, and their requests would be lost.
 const ANCHOR: u64 = u64::MAX - 1;
 
 /// The state of the thread that serves one core's queue.
@@ -70,8 +71,8 @@ impl<'a> Queue<'a> {
     }
 
     /// Serves until the mount ends or the rings are stopped. `handle` gets each request with the number of its slot.
-    /// `prod` causes a request on this core in the background. It keeps the flag that it gets set meanwhile, and does
-    /// nothing if that is set already.
+    /// `prod` causes a request on this core in the background. It sets the given flag until that request is answered, and
+    /// does nothing if the flag is set.
     pub fn run(
         &mut self,
         handle: impl Fn(usize, &[u8]),
@@ -98,6 +99,8 @@ impl<'a> Queue<'a> {
                 self.uring.submit()?;
                 prod(&self.backlog.is_prodding);
             }
+            // The kernel refills a committed slot at once if it has a backlog. So a slot that stays available after a submit
+            // without waiting proves that the backlog is empty.
             if self.backlog.is_testing() {
                 self.uring.submit()?;
             } else {

@@ -5,7 +5,7 @@
 //! routes: `/candidate` asks whether the node may become primary, and `/promote` makes it the primary.
 //!
 //! LiteFS's requests have no timeout of their own, and one that hangs would leave a primary writable for ever. So every
-//! request is answered within [`timing::answer`], whatever the Raft group does. In doubt, the answer is the one that
+//! Consul request is answered within [`timing::answer`], whatever Raft does. In doubt, the answer is the one that
 //! cannot lead to two primaries: a lease is granted only when the log has granted it, and a session that no quorum has
 //! confirmed for too long has ended (`renewal_reply` in `lease/holding.rs`).
 //!
@@ -36,6 +36,7 @@ type Refusal = (StatusCode, &'static str);
 
 /// Answers requests until the future is dropped.
 pub async fn serve(listener: UnixListener, litefs: Arc<Litefs>) {
+    // Consul's routes only parse, and the middleware `respond` does the work. The two routes after it bypass it.
     let router = routes()
         .layer(from_fn_with_state(Arc::clone(&litefs), respond))
         .route(
@@ -115,10 +116,10 @@ impl Litefs {
     /// Tells a replica which node is the primary, and opens a tunnel to that node's LiteFS.
     ///
     /// LiteFS overwrites databases that differ from the primary's. So the answer is "no primary" until `crate::attachment`
-    /// has saved copies of those, and has stored the primary's serial number, its *tenure*, in `attachment.allowed`.
+    /// has saved copies of those, and has stored the primary's serial number (`period_number`) as the allowed one.
     async fn primary_reply(&self) -> Reply {
         let state = self.raft.state();
-        let allowed = *self.attachment.allowed.lock();
+        let allowed = *self.attachment.allowed_tenure.lock();
         let holder = state.lease().holder().filter(|holder| holder.node != self.node_id);
         let Some(holder) = holder.filter(|holder| allowed == Some(holder.period_number)) else {
             return Reply::Value(None);
@@ -138,6 +139,7 @@ impl Litefs {
         // LiteFS was told that this session has ended, but the log still names it as the holder. It must not be revived.
         let is_ending = self.local_lease.confirmation.lock().has_ended(&session)
             && lease.holder().is_some_and(is_this_session);
+        // The cluster must not use the built-in engine, and this node must be a voter that may be primary and is not stopping.
         let may_write =
             self.cluster_admits_litefs() && self.is_voting_candidate() && !self.is_retiring();
         if is_ending || !may_write || !lease.is_free_for(self.node_id, &session) {

@@ -10,7 +10,7 @@
 //!
 //! - `inspect` reads positions, sizes and the cluster id, also while LiteFS runs.
 //! - [`LitefsDatabase`] and [`make_for_litefs`] read and write whole databases, for `litefs-py convert`.
-//! - [`set_litefs_aside`] saves a copy of a database that LiteFS is about to overwrite.
+//! - [`set_database_aside`] saves a copy of a database that LiteFS is about to overwrite.
 //! - [`finish_litefs_commits`] recovers the commits that a killed LiteFS left without an LTX file.
 //!
 //! All functions here do blocking I/O.
@@ -25,7 +25,7 @@ pub use inspect::{
     LitefsShape, litefs_checksum_at, litefs_cluster_id, litefs_positions, litefs_shape,
     write_litefs_cluster_id,
 };
-pub use set_aside::set_litefs_aside;
+pub use set_aside::set_database_aside;
 pub use unfinished_commits::finish_litefs_commits;
 
 /// A data directory that LiteFS 0.5 wrote.

@@ -1,4 +1,4 @@
-//! Saves a copy of a database before LiteFS overwrites it, so that no transaction is silently lost (nothing-discarded).
+//! Saves a copy of a database before LiteFS overwrites it, so that no transaction is silently lost.
 //!
 //! The daemon calls this when a replica's database has diverged from that of a new primary, or when LiteFS cannot open
 //! it. The copy is *set aside*: it goes into a directory from which the operator can list and export it. It has the
@@ -18,7 +18,7 @@ use litefs_py_store::{FileStamp, ForeignDatabase, roll_back_hot_journal};
 ///
 /// # Errors
 /// A file could not be copied, or changed during the copy. Nothing is left in `aside` then.
-pub fn set_litefs_aside(
+pub fn set_database_aside(
     directory: &Path,
     database: &DatabaseName,
     position: Position,
@@ -51,7 +51,7 @@ pub fn set_litefs_aside(
     })
 }
 
-/// Returns the [`Stamp`]s of the WAL and the journal: file metadata that shows whether they have changed. An empty file
+/// Returns the [`FileStamp`]s of the WAL and the journal: file metadata that shows whether they have changed. An empty file
 /// counts as missing, because readers create and remove empty WALs all the time.
 fn stamps(directory: &Path) -> io::Result<[Option<FileStamp>; 2]> {
     let stamps = [
@@ -88,7 +88,7 @@ mod tests {
         let name = &database.name;
         let position = database.position;
         let set =
-            |position| set_litefs_aside(&directory, name, position, &aside, "n2", 1_764_300_000);
+            |position| set_database_aside(&directory, name, position, &aside, "n2", 1_764_300_000);
         let kept = set(position).unwrap().unwrap();
         assert!(kept.ends_with(format!("{name}-0-1764300000")), "{}", kept.display());
         assert_eq!(set(position).unwrap(), None);
@@ -125,7 +125,7 @@ mod tests {
         let aside = place.path().join("aside");
         fs::create_dir(&aside).unwrap();
         let name = DatabaseName::new("a.db").unwrap();
-        let kept = set_litefs_aside(place.path(), &name, Position::EMPTY, &aside, "n2", 1);
+        let kept = set_database_aside(place.path(), &name, Position::EMPTY, &aside, "n2", 1);
         let kept = kept.unwrap().unwrap();
         assert_eq!(fs::read(kept.join("database")).unwrap(), whole);
         assert!(!kept.join("database-journal").exists());

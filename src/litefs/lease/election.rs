@@ -3,7 +3,7 @@
 //!
 //! LiteFS replicates asynchronously, so the wrong choice loses transactions. Each node reports the *position* (last
 //! transaction id and checksum) of each of its databases. A quorum of the voters must have reported, and no node that
-//! answered may be ahead of the chosen one in any database (caught-up). LiteFS replicates each database separately, so
+//! answered may be ahead of the chosen one in any database. LiteFS replicates each database separately, so
 //! it can happen that no node is ahead in all of them. Then the node with the most transactions is chosen, but only
 //! after the others had time to come back. A node that has other transactions keeps a copy of them for the operator.
 //!

@@ -1,7 +1,7 @@
 //! The primary's side of the lease: renews it, and tells LiteFS to stop writing when no quorum confirms it.
 //!
 //! LiteFS is the primary while its Consul-style *session* holds the *lease*, which the daemons keep in their Raft log.
-//! Two loops renew it, independently of each other:
+//! Two loops renew it, of which normally only the first reaches the leader:
 //!
 //! - [`keep_lease`] renews it with the Raft leader, and notes each success in a [`Confirmation`].
 //! - LiteFS renews it at this daemon's Consul stand-in, every half of [`timing::LITEFS_TTL`].
@@ -35,7 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 impl Litefs {
     /// Answers LiteFS's request to renew a session. `within` limits the wait for the Raft leader.
     pub(crate) async fn renewal_reply(&self, session: &str, within: Duration) -> Reply {
-        // The cluster's data belongs to the built-in engine, so LiteFS must not write.
+        // If the cluster replicates with the daemon's built-in engine, LiteFS must not write.
         if !self.cluster_admits_litefs() {
             return self.mark_session_ended(session);
         }
@@ -145,7 +145,7 @@ pub struct Confirmation {
     session: String,
     /// When the last confirmed renewal, or the lease itself, was requested.
     confirmed_at: Option<Instant>,
-    /// When the lease was requested.
+    /// When the lease was requested, or else when this note was begun for its session.
     pub granted_at: Instant,
     /// LiteFS was told that the session has ended, and must not be told otherwise.
     ended: bool,

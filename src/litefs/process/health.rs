@@ -38,11 +38,11 @@ pub(super) async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMount
                 let first_answer = *first_answer.get_or_insert_with(Instant::now);
                 *litefs.process.failure.lock() = None;
                 *litefs.process.status.lock() = status;
-                let mounted = check_mount(&litefs, &mut mount_point).await;
+                let mounted = update_mount_state(&litefs, &mut mount_point).await;
                 if mounted == Some(false) && first_answer.elapsed() > MOUNT_TIMEOUT {
                     return "something has removed its mount".to_owned();
                 }
-                if let Some(why) = needs_restart_for_cluster_id(&litefs).await {
+                if let Some(why) = restore_cluster_id_for_restart(&litefs).await {
                     return why;
                 }
                 litefs.open_or_close_shm_files().await;
@@ -83,7 +83,7 @@ pub(super) async fn watch_health(litefs: Arc<Litefs>, mount_point: PreparedMount
 
 /// Returns and caches whether LiteFS's mount exists. Once it does, this drops the prepared `mount_point`. Returns
 /// `None`, and changes nothing, if the mount table cannot be read.
-async fn check_mount(
+async fn update_mount_state(
     litefs: &Litefs,
     mount_point: &mut Option<PreparedMountPoint>,
 ) -> Option<bool> {
@@ -102,7 +102,7 @@ async fn check_mount(
 /// A crash in a cluster's first election can leave no node with LiteFS's id for the cluster, and then none can become
 /// primary. This writes the id from the Raft log to LiteFS's directory in that case. LiteFS reads it only at its start,
 /// so this then returns the reason for a restart.
-async fn needs_restart_for_cluster_id(litefs: &Litefs) -> Option<String> {
+async fn restore_cluster_id_for_restart(litefs: &Litefs) -> Option<String> {
     match litefs.restore_cluster_id().await {
         Ok(false) => None,
         Ok(true) => Some("no node had the cluster id, so it starts again with it".to_owned()),

@@ -10,6 +10,9 @@
 //! 3. [`Litefs::watch_process`] sends those heartbeats, while [`watch_health`] polls LiteFS and caches its status.
 //! 4. When LiteFS has exited, the daemon ends its *session*, which releases the *lease* if it was the primary. The other
 //!    nodes can then elect a new primary without waiting for a timeout.
+//!
+//! The daemon stands in for Consul: the node whose session holds the lease is the primary. LiteFS overwrites databases
+//! that differ from the primary's, so [`crate::attachment`] compares them first. That has to wait for the recovery.
 
 use std::ffi::OsString;
 use std::io;
@@ -29,7 +32,7 @@ use super::output::explain_exit_code;
 use super::output::log_output;
 use super::program::{ProgramError, find};
 use super::watchdog::{ALIVE, HEARTBEAT_INTERVAL, KILL, TERMINATE, kill_leftover};
-use crate::data::{finish_litefs_commits, litefs_positions, set_litefs_aside};
+use crate::data::{finish_litefs_commits, litefs_positions, set_database_aside};
 use crate::error::SetAsideError;
 use crate::node::{Litefs, PreparedMountPoint};
 use crate::positions::LitefsStatus;
@@ -160,6 +163,7 @@ impl Litefs {
             let positions = std::mem::take(&mut status.positions);
             *status = LitefsStatus { positions, ..LitefsStatus::default() };
         }
+        // Without a process, this closes the `-shm` files that the daemon keeps open on the mount.
         self.open_or_close_shm_files().await;
         // The outputs are closed only when both the watchdog and LiteFS are gone.
         let code = match (status, outputs_closed) {
@@ -224,7 +228,7 @@ impl Litefs {
         for (database, position) in finish.await.unwrap_or_default() {
             // Another node may be the primary, and lacks this commit. Withdraw the permission to replicate from it, so
             // that the databases are compared again, and a copy is saved before LiteFS overwrites this one.
-            *self.attachment.allowed.lock() = None;
+            *self.attachment.allowed_tenure.lock() = None;
             tracing::warn!(%database, %position, "finished the commit that LiteFS had answered when it ended");
         }
         *is_recovered = true;
@@ -261,7 +265,7 @@ impl Litefs {
             let position = known.get(&name).copied().unwrap_or(Position::EMPTY);
             let why = "LiteFS could not open it, and fetched it again from the primary";
             let kept =
-                set_litefs_aside(&directory, &database, position, &aside, why, unix_seconds());
+                set_database_aside(&directory, &database, position, &aside, why, unix_seconds());
             let kept = kept.map_err(failed)?;
             std::fs::remove_dir_all(directory.join("dbs").join(&name)).map_err(failed)?;
             // It is `None` if a copy at this position exists already.
@@ -272,7 +276,7 @@ impl Litefs {
         });
         let has_made_copy = set_aside.await??;
         if has_made_copy {
-            self.attachment.set_aside.fetch_add(1, Ordering::Relaxed);
+            self.attachment.set_aside_count.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
     }

@@ -117,8 +117,8 @@ impl Connection {
         };
         drop(tracker);
 
-        let resets_instance = !self.instance_state.has_received_eof();
-        let resets_client = outcome.is_err() && !self.client_state.has_received_eof();
+        let resets_instance = !self.instance_state.was_sent_eof();
+        let resets_client = outcome.is_err() && !self.client_state.was_sent_eof();
         let close_instance = async {
             // The instance's machine may be frozen, so do not wait for it beyond its epoch.
             tokio::select! {
@@ -202,11 +202,11 @@ impl Connection {
     }
 }
 
-/// Forwards the EOF of `source` to `target`. Unless the opposite direction has ended too, this then waits, so that it
-/// can go on for as long as `source` is there to receive it.
+/// Forwards the EOF of `source` to `target`. Returning would end the opposite direction too, so unless that has ended
+/// already, this waits until `source` is gone: a write to it has failed, or its tunnel has closed.
 async fn half_close(source: &mut Reader<'_>, target: &mut Writer<'_>) {
     target.forward_eof().await;
-    if !source.state.has_received_eof() {
+    if !source.state.was_sent_eof() {
         source.until_gone().await;
     }
 }

@@ -80,7 +80,7 @@ pub struct SideState {
 }
 
 impl SideState {
-    pub fn has_received_eof(&self) -> bool {
+    pub fn was_sent_eof(&self) -> bool {
         self.eof_delivered.load(Ordering::Relaxed)
     }
 }

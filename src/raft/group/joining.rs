@@ -106,7 +106,7 @@ impl Participation {
     /// Whether this node may help to elect a candidate whose log ends with this entry, which may be itself.
     ///
     /// A candidate that lacks a committed entry can win only with the vote of a node that has forgotten that entry.
-    pub fn may_elect(&self, last: Option<EntryId>) -> Result<(), LinkError> {
+    pub fn check_may_vote_for(&self, last: Option<EntryId>) -> Result<(), LinkError> {
         self.may_vote()?;
         if self.lacks_committed(last) {
             cov_mark::hit!(candidate_lacks_a_commit);

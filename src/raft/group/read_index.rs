@@ -5,8 +5,8 @@
 //! clock. It does so for each *barrier*, which waits until a node is up to date, and for each renewal of a *grant*,
 //! which is a node's right to run an application.
 //!
-//! In a two-node cluster, the leader may have borrowed the vote of the *witness*, a third voter without data. The other
-//! node can then be elected only with this node's own vote, so the leader need not ask it.
+//! In a two-node cluster, the leader may have *borrowed* the vote of the *witness*, a third voter without data, which then
+//! votes for nobody else. The other node could be elected only with this node's own vote, so the leader need not ask it.
 //!
 //! openraft's `ReadPolicy::ReadIndex` is not enough. It treats each answer to an append request as the answer to a
 //! heartbeat (`handle_response_stream` in `replication/mod.rs`, 0.10.2). But this crate's network layer makes up some of
@@ -75,10 +75,10 @@ impl ReadIndex {
         // In openraft, a committed vote identifies a leader in its term.
         let vote = WireVote { term: index.term, node: self.own_id.0, committed: true };
         let mut server = raft.server_metrics();
-        let borrowed_vote = witness_proxy.borrowed_voter_id();
+        let borrowed_voter = witness_proxy.borrowed_voter_id();
         let view = CoreState::read(raft).await?;
         // The borrowed vote counts only if this node is still the leader of that term.
-        let quorum = view.quorum(if view.vote == vote { borrowed_vote } else { None });
+        let quorum = view.quorum(if view.vote == vote { borrowed_voter } else { None });
         tokio::select! {
             biased;
             confirmed = self.confirm(vote, &quorum) => confirmed.map(|()| index),

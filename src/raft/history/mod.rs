@@ -84,8 +84,8 @@ impl ForkDetector {
     pub async fn compare(&self, follower: NodeId, vote: WireVote) -> Result<(), LinkError> {
         let sample = SampleCall::call(&*self.links, follower, &(), CALL_TIMEOUT).await?;
         let Some(index) = self.find_fork(&sample) else { return Ok(()) };
-        // A difference proves nothing if this leader has been replaced. It then lacks later entries, and its successor
-        // may have shortened its log. Sending does no harm then, because the follower refuses the old term.
+        // A difference proves nothing if this leader has been replaced: it lacks later entries then, and the new leader may
+        // have truncated the follower's log. Sending does no harm then, because the follower refuses the old term.
         let is_current =
             sample.term <= vote.term && self.log.vote().is_some_and(|now| now.term == vote.term);
         if !is_current {
@@ -156,7 +156,7 @@ impl ForkDetector {
 
     /// Forgets the fork of a node that has reconnected. A halted node starts again only after an operator has resolved the
     /// fork.
-    pub fn note_return(&self, node: NodeId) {
+    pub fn forget_fork_of(&self, node: NodeId) {
         self.forked.lock().remove(&node);
     }
 }

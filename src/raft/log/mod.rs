@@ -139,7 +139,7 @@ struct Inner {
     /// The callers that wait for the committed mark to be durable.
     syncs: Vec<Done>,
     /// Whether the writer waits without a timeout, so that a changed committed mark has to wake it.
-    asleep: bool,
+    waits_without_timeout: bool,
     /// Whether the log is closed. The writer ends when it has written what it can.
     stop: bool,
     /// The first error of the disk, after which the log refuses everything.
@@ -150,7 +150,7 @@ struct Inner {
 struct Shared {
     inner: Mutex<Inner>,
     /// Wakes the writer.
-    work: Condvar,
+    wake_writer: Condvar,
     /// The index after the last durable entry, or [`CLOSED`].
     flushed: watch::Sender<u64>,
     /// The state file holds the entries before this index, so that they may be purged.
@@ -177,7 +177,7 @@ struct WriterHandle {
 impl Drop for WriterHandle {
     fn drop(&mut self) {
         self.shared.inner().stop = true;
-        self.shared.work.notify_all();
+        self.shared.wake_writer.notify_all();
     }
 }
 
@@ -199,7 +199,7 @@ impl Log {
             queue: VecDeque::new(),
             mark_changed: false,
             syncs: Vec::new(),
-            asleep: false,
+            waits_without_timeout: false,
             stop: false,
             failed: None,
             memory: recovered.memory,
@@ -209,7 +209,7 @@ impl Log {
         let durable = inner.memory.purged.map_or(0, |id| id.index.saturating_add(1));
         let shared = Arc::new(Shared {
             inner: Mutex::new(inner),
-            work: Condvar::new(),
+            wake_writer: Condvar::new(),
             flushed,
             first_unsaved_index: watch::Sender::new(durable),
             staged,
@@ -241,7 +241,7 @@ impl Log {
     /// Writes what is still queued, and stops.
     pub fn close(&self) {
         self.shared.inner().stop = true;
-        self.shared.work.notify_all();
+        self.shared.wake_writer.notify_all();
         let thread = self.owner.thread.lock().take();
         if let Some(thread) = thread
             && thread.join().is_err()
@@ -302,8 +302,8 @@ impl Log {
         let mut inner = self.shared.usable()?;
         inner.memory.committed = committed;
         inner.mark_changed = true;
-        if inner.asleep {
-            self.shared.work.notify_all();
+        if inner.waits_without_timeout {
+            self.shared.wake_writer.notify_all();
         }
         Ok(())
     }
@@ -325,7 +325,7 @@ impl Log {
             return Ok(());
         }
         inner.syncs.push(done);
-        self.shared.work.notify_all();
+        self.shared.wake_writer.notify_all();
         Ok(())
     }
 
@@ -376,7 +376,7 @@ impl Log {
         // The writer looks at the value and goes to sleep under this lock. Taking it here makes
         // sure that the writer either sees the new value or is woken.
         drop(self.shared.inner());
-        self.shared.work.notify_all();
+        self.shared.wake_writer.notify_all();
     }
 
     /// Watches the index after the last entry whose effect the state file holds.
@@ -419,7 +419,7 @@ impl Log {
 
     /// The index up to which the log has to be purged so that at most `keep` bytes are left, or `None` if it is small
     /// enough.
-    pub fn purge_index_to_keep(&self, keep: u64) -> Option<u64> {
+    pub fn last_index_before_newest(&self, keep: u64) -> Option<u64> {
         self.shared.inner().memory.purgeable(keep)
     }
 
@@ -461,7 +461,7 @@ impl Shared {
     fn enqueue(&self, mut inner: MutexGuard<'_, Inner>, work: QueuedWrite) {
         inner.queue.push_back(work);
         drop(inner);
-        self.work.notify_all();
+        self.wake_writer.notify_all();
     }
 
     /// Waits for the next batch to write. Returns `None` if the log is closed, and nothing is left that could be written.
@@ -487,14 +487,14 @@ impl Shared {
             }
             // Nothing is to be written yet. The writer first waits for `COMMITTED_MARK_DELAY`, so that on a busy log
             // `save_committed` need not wake it. If that time passes without a changed mark, it sleeps until it is woken.
-            inner.asleep = mark_delay_passed && !inner.mark_changed;
-            if inner.asleep {
-                self.work.wait(&mut inner);
-                inner.asleep = false;
+            inner.waits_without_timeout = mark_delay_passed && !inner.mark_changed;
+            if inner.waits_without_timeout {
+                self.wake_writer.wait(&mut inner);
+                inner.waits_without_timeout = false;
                 mark_delay_passed = false;
             } else {
                 mark_delay_passed =
-                    self.work.wait_for(&mut inner, COMMITTED_MARK_DELAY).timed_out();
+                    self.wake_writer.wait_for(&mut inner, COMMITTED_MARK_DELAY).timed_out();
             }
         }
     }

@@ -40,7 +40,8 @@ pub(super) async fn open_link(
     // A stream may have been opened ahead of the election.
     let mut link = network.spare_streams.open(to).await?;
     // Priming changes nothing on the follower, so the two may share one round trip.
-    let compare_logs = network.history.compare(NodeId(to), WireVote::from_openraft(&first.vote));
+    let compare_logs =
+        network.fork_detector.compare(NodeId(to), WireVote::from_openraft(&first.vote));
     futures::future::try_join(compare_logs, prime_shortcut(&mut link, shortcut, first)).await?;
     Ok(link)
 }

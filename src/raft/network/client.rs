@@ -2,11 +2,11 @@
 //!
 //! Entries go over one stream per node, with several requests in flight ([`super::append_sender`]). Heartbeats, votes
 //! and the rest are separate calls, so that they never wait behind entries. A snapshot has a stream of its own. The
-//! *witness*, the third voter of a two-node cluster, gets no messages: the local [`Proxy`] answers for it.
+//! *witness*, the third voter of a two-node cluster, gets no messages: the local [`WitnessProxy`] answers for it.
 //!
 //! openraft assumes that no disk goes back in time, but machines do get restored from older copies. A restored node has
 //! forgotten entries and votes, and this file handles three consequences:
-//! - The node may lead with a log that lacks committed entries. So a leader calls [`History::compare`] before it sends
+//! - The node may lead with a log that lacks committed entries. So a leader calls [`ForkDetector::compare`] before it sends
 //!   entries or a snapshot. If the logs contradict each other, that call makes the follower halt, and fails.
 //! - The node may vote a second time in one term, so that the term has two leaders ([`Client::end_disputed_term`]).
 //! - The node may be told of a vote for itself, in a term in which it no longer knows that it was a candidate
@@ -86,7 +86,7 @@ pub struct Network {
     pub spare_streams: Arc<SpareStreams>,
     pub log: Log,
     /// Compares this node's log with a follower's.
-    pub history: Arc<ForkDetector>,
+    pub fork_detector: Arc<ForkDetector>,
     /// Says whether this node may stand for election.
     pub participation: Arc<Participation>,
     /// Batches the entries for a follower, as long as no program waits for that follower.
@@ -145,7 +145,7 @@ impl Client {
     /// ignores such a vote (`update_vote` in `engine/handler/vote_handler/mod.rs`, 0.10.2).
     async fn end_disputed_term(&self, own_vote: WireVote) -> Result<WireAppended, LinkError> {
         // If the follower's log contradicts this one, the follower has to halt first, or it could win the next election.
-        self.network.history.compare(NodeId(self.to), own_vote).await?;
+        self.network.fork_detector.compare(NodeId(self.to), own_vote).await?;
         tracing::warn!(
             node = self.to,
             term = own_vote.term,
@@ -158,7 +158,7 @@ impl Client {
     /// heard of.
     fn check_candidacy(&self, request: &VoteRequest<Types>) -> Result<(), RPCError<Types>> {
         let last = request.last_log_id.as_ref().map(entry_id);
-        self.network.participation.may_elect(last).map_err(|error| rpc_error(&error))
+        self.network.participation.check_may_vote_for(last).map_err(|error| rpc_error(&error))
     }
 }
 
@@ -190,7 +190,7 @@ impl RaftNetworkV2<Types> for Client {
         let last = request.last_log_id();
         if let Some(proxy) = &self.proxy {
             // The proxy acknowledges the heartbeat if this node has borrowed the witness's vote, and fails otherwise.
-            return proxy.check_running(self.to).map(|()| Ok(last));
+            return proxy.check_borrowed(self.to).map(|()| Ok(last));
         }
         let heartbeat = WireAppend::from_openraft(&request);
         let timeout = option.hard_ttl() + HEARTBEAT_PATIENCE;
@@ -290,15 +290,15 @@ impl RaftNetworkV2<Types> for Client {
         }
 
         // Send the snapshot. The pin keeps the entries after it from being purged meanwhile.
-        let Network { links, history, pins, transfers, .. } = &self.network;
+        let Network { links, fork_detector, pins, transfers, .. } = &self.network;
         let pin = pins.pin(snapshot.meta.last_log_id.as_ref().map_or(0, |id| id.index));
         let send = async {
-            history.compare(NodeId(self.to), WireVote::from_openraft(&vote)).await?;
+            fork_detector.compare(NodeId(self.to), WireVote::from_openraft(&vote)).await?;
             let peer_vote = send_snapshot(&**links, transfers, self.to, &vote, snapshot).await?;
             if peer_vote == vote {
                 // The follower has accepted this leader. It will never get the entries that the snapshot replaces, but
                 // needs the *landmarks*, which are checksums of the log up to a few of them, for later comparisons of logs.
-                history.share_landmarks(NodeId(self.to)).await;
+                fork_detector.share_landmarks(NodeId(self.to)).await;
             }
             Ok::<_, LinkError>(peer_vote)
         };

@@ -116,7 +116,7 @@ pub struct Services {
     pub elections: Arc<Elections>,
     pub log: Log,
     /// Describes this node's log to a leader that checks it for a fork.
-    pub history: Arc<ForkDetector>,
+    pub fork_detector: Arc<ForkDetector>,
     /// Stores the reason for a halt, so that the node does not start again.
     pub halt_file: Halt,
     /// Serves and fetches the files of transactions that are too large for a log entry.
@@ -205,9 +205,9 @@ impl Services {
                 Ok(())
             }
             Finding::Landmarks(marks) => {
-                let history = Arc::clone(&self.history);
+                let fork_detector = Arc::clone(&self.fork_detector);
                 blocking(move || {
-                    history.landmarks.store(marks);
+                    fork_detector.landmarks.store(marks);
                     Ok(())
                 })
                 .await
@@ -219,7 +219,7 @@ impl Services {
     /// applications could not write if it could not reach the leader.
     fn check_candidate(&self, from: u64, request: &WireVoteRequest) -> Result<(), LinkError> {
         check_sender(from, request.vote)?;
-        self.participation.may_elect(request.last)?;
+        self.participation.check_may_vote_for(request.last)?;
         let links = &self.staged.links;
         if links.reaches(from) {
             return Ok(());
@@ -236,7 +236,8 @@ impl Services {
         if witness_id.is_none() || witness_id == self.witness_proxy.borrowed_voter_id() {
             return Ok(());
         }
-        // The witness's record names the holder. One for another voter id proves nothing, and also refuses.
+        // The witness's record names the holder. The witness's id changes each time that it is made a voter, and a record
+        // for another id does not show who has held the present vote, so the joiner is refused then too.
         let record = self.witness.read_record().await.map_err(HandlerError::failed)?.record;
         if record.voter == witness_id && record.holder != Some(NodeId(joiner)) {
             return Ok(());
@@ -306,7 +307,7 @@ impl Services {
                 JoiningCall::write_answer(&self.participation.join_status(&self.log))
             }
             // The leader asks for the checksums of some entries, to look for a fork.
-            SampleCall::NUMBER => SampleCall::write_answer(&self.history.sample()),
+            SampleCall::NUMBER => SampleCall::write_answer(&self.fork_detector.sample()),
             FindingCall::NUMBER => {
                 let finding = FindingCall::read_request(request)?;
                 self.handle_finding(raft, from, finding).await.map_err(HandlerError::failed)?;
@@ -323,6 +324,7 @@ impl Services {
         from: u64,
         heartbeat: WireAppend,
     ) -> Result<WireAppended, HandlerError> {
+        // `check_append_or_halt` would only fail for a rival. The answer to a heartbeat names it, so that the sender steps down.
         if let Some(rival) = self.rival_of(heartbeat.vote) {
             return Ok(WireAppended::HigherVote(rival));
         }

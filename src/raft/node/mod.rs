@@ -219,7 +219,7 @@ impl RaftNode {
 
     /// On the leader: the members that it has told to halt, because they have committed entries that the leader lacks.
     pub fn halted_peers(&self) -> Vec<NodeId> {
-        let forked = self.inner.services.history.forked().into_iter();
+        let forked = self.inner.services.fork_detector.forked().into_iter();
         forked.filter(|node| self.inner.membership.borrow().members.contains_key(node)).collect()
     }
 
@@ -425,7 +425,7 @@ impl RaftNode {
     /// Notes that a node can be reached again, so that openraft sends it at once what it lacks.
     pub fn peer_came_back(&self, node: NodeId) {
         // A node that has halted at a fork cannot come back with the same log, so it leaves `halted_peers`.
-        self.inner.services.history.note_return(node);
+        self.inner.services.fork_detector.forget_fork_of(node);
         let raft = self.inner.raft.clone();
         tokio::spawn(async move { raft.trigger().reset_backoff([node.0]).await });
     }

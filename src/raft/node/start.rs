@@ -50,8 +50,8 @@ enum StartMode {
 }
 
 impl StartMode {
-    fn new(joining: &Participation, config: &RaftConfig) -> Self {
-        if !joining.is_full_member() {
+    fn new(participation: &Participation, config: &RaftConfig) -> Self {
+        if !participation.is_full_member() {
             Self::Join
         } else if config.defers_campaigning {
             Self::Deferred
@@ -79,9 +79,9 @@ impl RaftNode {
         // lost a log: it has no peers, or its id was never used before.
         let began_empty = content.is_none() && disk.list().map_err(io_error)?.is_empty();
         let nothing_to_forget = config.peers.is_empty() || config.has_new_id;
-        let joining = Participation::open(&config.directory, began_empty, nothing_to_forget);
-        let joining = Arc::new(joining.map_err(io_error)?);
-        let mode = StartMode::new(&joining, &config);
+        let participation = Participation::open(&config.directory, began_empty, nothing_to_forget);
+        let participation = Arc::new(participation.map_err(io_error)?);
+        let mode = StartMode::new(&participation, &config);
         let settings = Arc::new(config.openraft(mode == StartMode::Active)?);
 
         // Load the state file and the log, and prepare the replay.
@@ -101,11 +101,11 @@ impl RaftNode {
         let is_deferred = mode == StartMode::Deferred;
         let proxy = WitnessProxy::new(log.clone());
         let services = Arc::new(Services {
-            elections: Elections::new(&config, &links, &log, &joining, &proxy, is_deferred),
+            elections: Elections::new(&config, &links, &log, &participation, &proxy, is_deferred),
             raft: OnceLock::new(),
-            participation: Arc::clone(&joining),
+            participation: Arc::clone(&participation),
             log: log.clone(),
-            history: ForkDetector::open(&config.directory, &log, &links),
+            fork_detector: ForkDetector::open(&config.directory, &log, &links),
             halt_file: halt,
             staged: StagedTransfer { links: Arc::clone(&links), files: Arc::clone(&staged) },
             inbox: Inbox::new(&config.directory, replica, Arc::default()),
@@ -129,7 +129,7 @@ impl RaftNode {
         match mode {
             StartMode::Join => {
                 let joiner = Joiner {
-                    participation: joining,
+                    participation,
                     raft: raft.clone(),
                     log: log.clone(),
                     links: Arc::clone(&links),
@@ -185,7 +185,7 @@ fn build_network(id: NodeId, services: &Services, pins: &Arc<Pins>) -> Network {
         links: Arc::clone(&services.staged.links),
         spare_streams: Arc::clone(&services.elections.spare_streams),
         log: services.log.clone(),
-        history: Arc::clone(&services.history),
+        fork_detector: Arc::clone(&services.fork_detector),
         participation: Arc::clone(&services.participation),
         pacer: Arc::clone(&services.pacer),
         pins: Arc::clone(pins),
@@ -204,7 +204,7 @@ fn build_compactor(
     Arc::new(Compactor {
         raft: raft.clone(),
         log: services.log.clone(),
-        history: Arc::clone(&services.history),
+        fork_detector: Arc::clone(&services.fork_detector),
         machine: Arc::clone(machine),
         pins,
         staged: Arc::clone(&services.staged.files),

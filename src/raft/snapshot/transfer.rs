@@ -3,7 +3,7 @@
 //! The sender's messages are [`Part`]s, and the receiver's are [`Reply`]s. A long byte string, such as the encoded
 //! replicated state, is an *item*: a series of `Part::Chunk`s and a `Part::End`.
 //!
-//! The sender reads from disk on a thread of its own ([`read_parts`]), a few parts ahead of the network ([`send_parts`]).
+//! The sender reads from disk on a thread of its own ([`read_missing`]), a few parts ahead of the network ([`send_parts`]).
 //! Either side gives up on a stream that stays silent, so the receiver wraps long work in [`keep_alive`].
 
 use std::future::Future;

@@ -352,7 +352,7 @@ async fn a_node_that_got_a_snapshot_knows_the_terms_before_it() {
     group.purge(2, lost).await;
     group.start([5]).await;
     group.commit(2, 1).await;
-    let landmarks = |id| group.node(id).inner.services.history.landmarks.all();
+    let landmarks = |id| group.node(id).inner.services.fork_detector.landmarks.all();
     until("the landmarks", || landmarks(5) == landmarks(2)).await;
     group.stop([2]).await;
     group.elect(5).await;

@@ -9,7 +9,8 @@
 //! 2. [`Loan::borrow`] swaps this node into the record as the holder. The witness refuses that if another node holds
 //!    the vote, if this node's log is outdated, or if this process is a *clone*, a running copy of the node's machine.
 //! 3. [`Loan::hold`] runs the proxy until the contact is `Steady`: the partner has kept up with the log for a while. It
-//!    then stops the proxy, and waits until the partner has all data.
+//!    then stops the proxy, and waits until the partner has all data. Meanwhile [`Loan::maintain_until_revoked`] ends the
+//!    loan early if somebody else changes the record.
 //! 4. [`Loan::give_back`] swaps the holder out of the record.
 //!
 //! The methods state the rules that keep the two nodes, A and B, from both leading. One rule concerns them all:
@@ -158,7 +159,8 @@ impl Loan<'_> {
             cov_mark::hit!(joining_node_cannot_borrow);
             return Err(BorrowError::Joining);
         }
-        // If the witness does not answer, a log entry that this node has not applied yet may name its replacement.
+        // The operator may have replaced a silent witness by a log entry that is not applied yet. If so, this points the
+        // link to the new witness.
         if self.link.last_answer().is_err() {
             self.link.find_unapplied_registration().await?;
         }

@@ -71,7 +71,7 @@ impl WitnessProxy {
     }
 
     /// Succeeds if the proxy is running for this voter.
-    pub fn check_running(&self, voter: u64) -> Result<(), RPCError<Types>> {
+    pub fn check_borrowed(&self, voter: u64) -> Result<(), RPCError<Types>> {
         if self.borrowed_voter_id() == Some(NodeId(voter)) { Ok(()) } else { Err(stopped().into()) }
     }
 
@@ -88,7 +88,7 @@ impl WitnessProxy {
         voter: u64,
         request: &VoteRequest<Types>,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.check_running(voter)?;
+        self.check_borrowed(voter)?;
         let (last_entry, is_granted) = (None, true);
         Ok(VoteResponse::new(request.vote, last_entry, is_granted))
     }
@@ -138,6 +138,6 @@ impl WitnessProxy {
             self.log.wait_flushed(last.index).await.map_err(|error| Unreachable::new(&error))?;
         }
         // The proxy may have been stopped during the wait.
-        self.check_running(voter).map(|()| last)
+        self.check_borrowed(voter).map(|()| last)
     }
 }

@@ -125,7 +125,7 @@ impl Elections {
             }
         }
         // A node does not elect itself if it has heard of a commit that its own log lacks.
-        if self.participation.may_elect(request.last).is_ok() {
+        if self.participation.check_may_vote_for(request.last).is_ok() {
             PreVote::Won
         } else {
             PreVote::Refused

@@ -80,7 +80,7 @@ pub async fn send_pages(
         let last = missing_bytes == 0 || is_short || round >= ROUNDS_MAX;
         stream.sender.send(encode(&Part::Round { last })).await?;
 
-        // `read_parts` reads the missing pages on another thread, while `send_parts` sends them.
+        // `read_missing` reads the missing pages on another thread, while `send_parts` sends them.
         let (queue, mut parts) = mpsc::channel(PARTS_AHEAD);
         let reader_progress = Arc::clone(progress);
         spawn_part_producer(queue, Some(Part::End), move |emit| {
