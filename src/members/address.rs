@@ -30,8 +30,8 @@ pub fn check(known: &MemberList, node: Option<NodeId>, address: &str) -> Result<
                 other.name
             ));
         }
-        let others = Reach::for_address(&other.address);
-        if reach == Reach::ThisMachine && others != Reach::ThisMachine {
+        let other_reach = Reach::for_address(&other.address);
+        if reach == Reach::ThisMachine && other_reach != Reach::ThisMachine {
             return refused(format!(
                 "{address} is reached from this machine alone, and {} is at {}; give the address that the \
                  others connect to",
@@ -39,7 +39,7 @@ pub fn check(known: &MemberList, node: Option<NodeId>, address: &str) -> Result<
             ));
         }
         // The present members may still move, one after the other, to addresses that all can reach.
-        if node.is_none() && reach == Reach::Others && others == Reach::ThisMachine {
+        if node.is_none() && reach == Reach::Others && other_reach == Reach::ThisMachine {
             return refused(format!(
                 "{} is at {}, which is reached from its own machine alone; correct that first: litefs-py \
                  member address {} HOST:PORT",
@@ -94,10 +94,11 @@ impl MembershipManager {
             )));
         }
         // The member keeps its role. One that the registry does not list yet gets the role that it has in Raft.
-        let part = self.raft.state().registry().intended_role(id);
-        let votes =
+        let registered_role = self.raft.state().registry().intended_role(id);
+        let raft_role =
             if known.voters.contains(&id) { IntendedRole::Voter } else { IntendedRole::Learner };
-        let record = Node { name: name.clone(), address, role: part.unwrap_or(votes) };
+        let record =
+            Node { name: name.clone(), address, role: registered_role.unwrap_or(raft_role) };
         self.change_registry(Change::Register { node: id, record }).await?;
         self.reconcile_and_wait().await?;
         Ok(Told::Done { name, id })

@@ -196,11 +196,10 @@ impl MembershipManager {
         let token = JoinToken::create(&authority.signs.certificate_pem).map_err(unavailable)?;
         let now = unix_seconds();
         let expires = now + ttl_seconds;
-        let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
+        let role = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
         let id = token.id.clone();
         let secret_sha256 = secret_sha256(&token.secret());
-        let change =
-            Change::CreateToken { id: id.clone(), secret_sha256, expires, role: part, now };
+        let change = Change::CreateToken { id: id.clone(), secret_sha256, expires, role, now };
         self.change_registry(change).await?;
         Ok(Told::Token { token: token.to_string(), id, expires_seconds: expires })
     }
@@ -222,8 +221,8 @@ impl MembershipManager {
         // `None` says that the address is for a new member, and not for one that moves.
         address::check(&members, None, &address)?;
         let id = self.next_node_id(&members);
-        let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
-        let record = Node { name: name.clone(), address, role: part };
+        let role = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
+        let record = Node { name: name.clone(), address, role };
         self.change_registry(Change::Register { node: id, record }).await?;
         self.reconcile_and_wait().await?;
         Ok(Told::Done { name, id })

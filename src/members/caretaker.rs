@@ -4,7 +4,6 @@
 //! |---|---|
 //! | [`follow_members`] | Follows the Raft log's list of members, and connects or disconnects nodes accordingly |
 //! | [`listen_for_removal`] | Stops this node when another member says that it was removed |
-//! | [`keep_certificate`] | Renews this node's certificate |
 //! | [`maintain_membership`] | Announces this node's address, and tells the mesh and the store of large files about the members. On the leader, it also finishes changes of the members, continues a rotation of the cluster's CA, and compares clocks. |
 //!
 //! The *roster* is this node's own copy of the list of members. Its `index` is the log entry that it comes from, or
@@ -19,37 +18,26 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 use super::admission::check_clock;
-use super::endpoints::{NewAddressCall, RemovedCall, RenewCall};
+use super::endpoints::RemovedCall;
 use super::founding;
-use super::membership::{MembershipManager, unavailable};
+use super::membership::MembershipManager;
+use super::own_address::announce_address;
+use super::renewal::{adopt_configured_ca, update_trusted_cas};
 use super::returning::StrangerRefusal;
 use super::roster::MemberList;
 use super::rotation::RotationDelay;
 use litefs_py_base::NodeId;
-use litefs_py_base::durable;
-use litefs_py_base::members::{MemberRefusal, MemberRequest};
 use litefs_py_commit::Arbiter;
 use litefs_py_logic::cluster::IntendedRole;
-use litefs_py_mesh::{Call, Identity, LogMembers, new_key_and_request};
-use litefs_py_store::off_worker;
-use litefs_py_supervision::Job;
+use litefs_py_mesh::{Call, LogMembers};
 
 /// The interval of the maintenance. Anything more urgent has an event of its own
 /// (docs/internals/decisions/few-wake-ups.md).
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a removed node may take to acknowledge that it was removed.
 const REMOVED_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the certificate is checked, and how long the leader may take to sign a new one.
-const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the leader compares the nodes' clocks.
 const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
-/// How long the leader may take to change this node's address in the log.
-const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long another node may take to note this node's new address (`NewAddressCall`).
-const NEW_ADDRESS_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The file in the data directory with the address that this node has announced.
-const ANNOUNCED_FILE: &str = "address";
 
 /// Keeps the roster and the mesh up to date with the log's list of members. Runs until the node stops.
 pub async fn follow_members(manager: Arc<MembershipManager>, arbiter: Arc<Arbiter>) {
@@ -161,18 +149,6 @@ async fn is_current(manager: &MembershipManager) -> bool {
     manager.raft.status().applied.is_some_and(|applied| applied.index >= committed.index)
 }
 
-/// Renews this node's certificate whenever that is due, until the node stops.
-pub async fn keep_certificate(manager: Arc<MembershipManager>) {
-    let renew = || async {
-        update_trusted_cas(&manager);
-        // An expired certificate is replaced by an interim one first, so that the node can reach the leader.
-        manager.update_interim_certificate();
-        renew_certificate_if_due(&manager).await
-    };
-    sleep(POLL_INTERVAL).await;
-    Job::new("renewing the certificate", CERTIFICATE_INTERVAL).repeat(renew).await;
-}
-
 /// Runs the periodic checks once a second, until the node stops.
 pub async fn maintain_membership(manager: Arc<MembershipManager>) {
     let mut clocks_compared: Option<Instant> = None;
@@ -211,47 +187,6 @@ pub async fn maintain_membership(manager: Arc<MembershipManager>) {
     }
 }
 
-/// Trusts the CAs that the log lists.
-fn update_trusted_cas(manager: &MembershipManager) {
-    let state = manager.raft.state();
-    let Some(authority) = state.registry().authority() else { return };
-    let trusted = authority.trusted_pem();
-    if trusted == manager.certificates.ca_pem() {
-        return;
-    }
-    match manager.certificates.trust(&manager.mesh, &trusted) {
-        Ok(()) => tracing::info!("the trusted CAs changed"),
-        // The old CA signed this node's certificate, which has to be renewed first.
-        Err(error) => tracing::debug!(%error, "the trusted CAs cannot change yet"),
-    }
-}
-
-/// Renews the certificate if it expires soon, or is not from the CA that signs now. Without a CA in the log, the
-/// certificates come from elsewhere, and nothing is done.
-async fn renew_certificate_if_due(manager: &MembershipManager) -> Result<(), MemberRefusal> {
-    let state = manager.raft.state();
-    let Some(authority) = state.registry().authority() else { return Ok(()) };
-    if manager.certificates.is_due(&authority.signs.certificate_pem) {
-        renew(manager).await?;
-        tracing::info!("this node's certificate was renewed");
-    }
-    Ok(())
-}
-
-/// Creates a new key, asks the leader to sign a certificate for it, and begins to use both.
-async fn renew(manager: &MembershipManager) -> Result<(), MemberRefusal> {
-    let (key_pem, request) = new_key_and_request().map_err(unavailable)?;
-    let leader = manager.leader()?;
-    let chain_pem = if leader == manager.own_id {
-        manager.renew(manager.own_id, &request)?
-    } else {
-        let answer = RenewCall::call(&manager.mesh, leader, &request, CERTIFICATE_INTERVAL);
-        answer.await.map_err(unavailable)?
-    };
-    let identity = Identity { chain_pem, key_pem };
-    manager.certificates.install_identity(&manager.mesh, identity).map_err(unavailable)
-}
-
 /// Logs a warning for each member whose clock is far from this node's. The answer about its certificates includes its
 /// time.
 async fn compare_clocks(manager: &MembershipManager) {
@@ -259,54 +194,5 @@ async fn compare_clocks(manager: &MembershipManager) {
         if let Ok(report) = manager.ask_certificates(node).await {
             check_clock(&manager.roster.current().name_of(node), report.unix_ms);
         }
-    }
-}
-
-/// Tells the cluster this node's address, if its configuration has a new one. Returns `false` while the log does not
-/// list this node, so that the caller tries again.
-///
-/// The address that was announced last is kept in a file. So an unchanged configuration does not undo a change that an
-/// operator has made in the log since.
-async fn announce_address(manager: &MembershipManager) -> Result<bool, MemberRefusal> {
-    let MembershipManager { own_id, config, mesh, roster, .. } = manager;
-    let configured = config.members.iter().find(|member| member.id == config.node.id);
-    let member_list = roster.current();
-    let Some(configured) = configured else { return Ok(false) };
-    let Some(listed) = member_list.members.get(own_id) else { return Ok(false) };
-    if member_list.index.is_none() {
-        return Ok(false);
-    }
-    let path = config.data_dir.join(ANNOUNCED_FILE);
-    // `off_worker` runs blocking I/O without holding up the other tasks of this thread.
-    if off_worker(|| std::fs::read_to_string(&path))
-        .is_ok_and(|announced| announced.trim() == configured.address)
-    {
-        return Ok(true);
-    }
-    if listed.address != configured.address {
-        // Changing the address in the log needs a majority, and there may be none until the others find this node. So
-        // they are told directly first.
-        let others = roster.others(*own_id).into_iter().filter(|id| manager.mesh.is_up(*id));
-        let calls = others
-            .map(|id| NewAddressCall::call(mesh, id, &configured.address, NEW_ADDRESS_TIMEOUT));
-        futures::future::join_all(calls).await;
-        let name = listed.name.clone();
-        let address = configured.address.clone();
-        manager.administer(MemberRequest::SetAddress { name, address }, ANNOUNCE_TIMEOUT).await?;
-        tracing::info!(before = listed.address, now = configured.address, "this node has moved");
-    }
-    let written = off_worker(|| durable::write(&path, configured.address.as_bytes()));
-    written.map_err(|error| unavailable(format!("cannot write {}: {error}", path.display())))?;
-    Ok(true)
-}
-
-/// Gives the cluster its CA's key, if the configuration has it and the cluster does not.
-async fn adopt_configured_ca(manager: &MembershipManager) {
-    let held = manager.raft.state().registry().authority().is_some();
-    if held || manager.certificates.configured_ca().is_none() {
-        return;
-    }
-    if let Err(error) = manager.ensure_authority().await {
-        tracing::debug!(%error, "the cluster does not hold its CA's key yet");
     }
 }

@@ -198,11 +198,11 @@ impl LeaderTracker {
             while let Ok(event) = events.try_recv() {
                 self.connection_changed(event.node, event.kind, &mut observed);
             }
-            let now = *leadership.borrow_and_update();
-            match now.leader {
-                Some(leader) if observed.leader != Some((leader, now.term)) => {
-                    self.leader_changed(leader, now.term, &observed).await;
-                    observed.leader = Some((leader, now.term));
+            let latest = *leadership.borrow_and_update();
+            match latest.leader {
+                Some(leader) if observed.leader != Some((leader, latest.term)) => {
+                    self.leader_changed(leader, latest.term, &observed).await;
+                    observed.leader = Some((leader, latest.term));
                     observed.no_leader_since = None;
                 }
                 None => {
@@ -262,21 +262,21 @@ impl LeaderTracker {
     async fn leader_changed(self: &Arc<Self>, leader: NodeId, term: u64, observed: &Observed) {
         self.leaders_seen.fetch_add(1, Ordering::Relaxed);
         // The history may have this term already, from before this process started or from another node.
-        let known = self.history.last_change().filter(|last| last.term >= term);
-        match known {
+        let recorded_change = self.history.last_change().filter(|last| last.term >= term);
+        match recorded_change {
             // It has the leader's own report, so there is nothing to find out. The first leader that this process sees
             // is logged without a cause, because that change may be long past.
-            Some(known) if known.is_first_hand() => {
+            Some(recorded_change) if recorded_change.is_first_hand() => {
                 if observed.leader.is_none() {
                     tracing::info!(term, "{} leads", self.name(leader));
                 } else {
-                    log(&known);
+                    log(&recorded_change);
                 }
                 return;
             }
             // It has only a bystander's report, so the leader is asked for its own.
-            Some(known) if leader != self.own_id => {
-                self.tasks.spawn(Arc::clone(self).ask_why(leader, term, known));
+            Some(recorded_change) if leader != self.own_id => {
+                self.tasks.spawn(Arc::clone(self).ask_why(leader, term, recorded_change));
                 return;
             }
             _ => {}

@@ -28,11 +28,13 @@ mod lag;
 mod leaders;
 mod membership;
 mod mesh;
+mod own_address;
 mod page_size;
 mod peer_watch;
 mod peers;
 mod raft_port;
 mod reconciling;
+mod renewal;
 mod returning;
 mod roster;
 mod rotation;
@@ -41,9 +43,7 @@ mod steps;
 mod switchover;
 mod witness;
 
-pub use caretaker::{
-    follow_members, keep_certificate, listen_for_removal, maintain_membership, tell_mesh,
-};
+pub use caretaker::{follow_members, listen_for_removal, maintain_membership, tell_mesh};
 pub use certificates::Certificates;
 pub use certificates::TlsFileError;
 pub use engine::OtherEngine;
@@ -60,5 +60,6 @@ pub use peer_watch::watch_peers;
 pub use peers::ChangeFailure;
 pub use peers::Peers;
 pub use raft_port::{RaftPort, leadership_of};
+pub use renewal::keep_certificate;
 pub use roster::{MEMBERS_FILE, MemberList, Roster, RosterEntry};
 pub use stale_copy::DuplicateNode;

@@ -4,7 +4,7 @@
 //! [`MembershipManager::reconcile`] runs after each operator's request, and once a second. It makes one change after
 //! the other, of the first kind that is possible:
 //!
-//! 1. A change that never has to wait, such as adding a learner or changing an address. [`steps::next`] computes it.
+//! 1. A change that never has to wait, such as adding a learner or changing an address. [`steps::next_immediate_step`] computes it.
 //! 2. A change of the voters. There may be several *choices*, that is, sets of voters that could come next. A choice
 //!    has to wait until its new voters have caught up, a quorum of it is reachable, and that quorum has all *blocks*,
 //!    the content of the large files, which is replicated outside the log (see the `blocks` module).
@@ -104,7 +104,7 @@ impl MembershipManager {
         present: &raft::Membership,
         reasons: &mut Reasons,
     ) -> Result<Round, MemberRefusal> {
-        let step = steps::next(self.raft.state().registry().nodes(), present);
+        let step = steps::next_immediate_step(self.raft.state().registry().nodes(), present);
         if let Some(step) = step {
             self.take_step(step).await?;
             return Ok(Round::Changed);
@@ -201,7 +201,8 @@ impl MembershipManager {
         reasons: &mut Reasons,
     ) -> Vec<NodeId> {
         let progress = self.raft.status();
-        let mut changing = steps::changing(self.raft.state().registry().nodes(), present);
+        let mut changing =
+            steps::members_changing_vote(self.raft.state().registry().nodes(), present);
         for id in changing.iter().filter(|id| !present.voters.contains(id)) {
             if !self.mesh.is_up(*id) {
                 reasons.insert(*id, "the leader cannot reach it".into());
@@ -224,7 +225,7 @@ impl MembershipManager {
         ready_members: Vec<NodeId>,
         reasons: &mut Reasons,
     ) -> Vec<Voters> {
-        let mut choices = steps::choices(present, &ready_members);
+        let mut choices = steps::candidate_voter_sets(present, &ready_members);
         choices.retain(|voters| self.mesh.reaches_majority(voters));
         let changed_by_a_choice: BTreeSet<_> =
             choices.iter().flat_map(|next| next.symmetric_difference(present)).copied().collect();

@@ -71,18 +71,18 @@ impl MemberList {
         self.members.iter().map(peer).collect()
     }
 
-    /// Adds the members and voters of `configured`. For an id that is in both lists, this list's entry wins.
-    fn unite_with(&mut self, configured: &Self) {
+    /// Adds the members and voters of `earlier`. For an id that is in both lists, this list's entry wins.
+    fn unite_with(&mut self, earlier: &Self) {
         // A node that was removed and joined again has had two ids, but names must be unique. So a member of this list is
         // left out if the other has its name under another id.
         self.members.retain(|id, member| {
-            configured.members.contains_key(id) || configured.by_name(&member.name).is_none()
+            earlier.members.contains_key(id) || earlier.by_name(&member.name).is_none()
         });
         self.voters.retain(|id| self.members.contains_key(id));
-        for (id, member) in &configured.members {
+        for (id, member) in &earlier.members {
             self.members.entry(*id).or_insert_with(|| member.clone());
         }
-        self.voters.extend(&configured.voters);
+        self.voters.extend(&earlier.voters);
         self.index = None;
     }
 

@@ -32,7 +32,7 @@ pub enum Step {
 }
 
 /// Returns the next of the steps that never have to wait, or `None` if only changes of the voters are left.
-pub fn next(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Step> {
+pub fn next_immediate_step(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Step> {
     if present.joint {
         // A former leader did not finish its change, so exactly that change is finished. Only its voters are known to
         // have the large files, which are replicated outside the log. Any others could lose them.
@@ -69,8 +69,8 @@ pub fn change_of(node: &Node, votes: bool) -> Option<MemberChange> {
     }
 }
 
-/// The members that are to stop voting, and then those that are to begin. [`next`] must have no step left.
-pub fn changing(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Vec<NodeId> {
+/// The members that are to stop voting, and then those that are to begin. [`next_immediate_step`] must have no step left.
+pub fn members_changing_vote(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Vec<NodeId> {
     let change =
         |id: &NodeId| Some((change_of(wanted.get(id)?, present.voters.contains(id))?, *id));
     // `MemberChange` sorts removals and demotions before promotions.
@@ -83,7 +83,7 @@ pub fn changing(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Vec<No
 ///
 /// Two changes can be safe together when neither is alone, because a quorum of the new voters needs all large files. Say
 /// that A has them, B lacks some, C is dead, and the new D has them. Neither AB nor ABCD has such a quorum, but ABD does.
-pub fn choices(voters: &Voters, changing: &[NodeId]) -> Vec<Voters> {
+pub fn candidate_voter_sets(voters: &Voters, changing: &[NodeId]) -> Vec<Voters> {
     let mut changes: Vec<Voters> = changing.iter().map(|id| [*id].into()).collect();
     for (index, one) in changing.iter().enumerate() {
         changes.extend(changing.iter().skip(index + 1).map(|other| Voters::from([*one, *other])));
@@ -145,8 +145,11 @@ mod tests {
 
     /// The step that the leader takes when nothing has to wait.
     fn best(wanted: &BTreeMap<NodeId, Node>, present: &Membership) -> Option<Step> {
-        next(wanted, present).or_else(|| {
-            let voters = choices(&present.voters, &changing(wanted, present)).into_iter().next()?;
+        next_immediate_step(wanted, present).or_else(|| {
+            let voters =
+                candidate_voter_sets(&present.voters, &members_changing_vote(wanted, present))
+                    .into_iter()
+                    .next()?;
             Some(Step::Voters { voters, keep: true })
         })
     }
@@ -158,12 +161,12 @@ mod tests {
             (NodeId(4), node(IntendedRole::Voter)),
         ]);
         let mut members = present(&[1, 2, 3], &[]);
-        let step = next(&wanted, &members).unwrap();
+        let step = next_immediate_step(&wanted, &members).unwrap();
         assert!(matches!(step, Step::AddLearner(NodeId(4), _)));
         take(&step, &mut members);
-        assert_eq!(next(&wanted, &members), None);
+        assert_eq!(next_immediate_step(&wanted, &members), None);
         assert_eq!(
-            choices(&members.voters, &changing(&wanted, &members)),
+            candidate_voter_sets(&members.voters, &members_changing_vote(&wanted, &members)),
             [ids(&[1, 3]), ids(&[1, 2, 3, 4]), ids(&[1, 3, 4])]
         );
     }
@@ -180,8 +183,8 @@ mod tests {
 
     #[test]
     fn the_last_voter_stays_until_there_is_another() {
-        assert!(choices(&ids(&[1]), &[NodeId(1)]).is_empty());
-        assert_eq!(choices(&ids(&[1]), &[NodeId(1), NodeId(2)]), [ids(&[1, 2])]);
+        assert!(candidate_voter_sets(&ids(&[1]), &[NodeId(1)]).is_empty());
+        assert_eq!(candidate_voter_sets(&ids(&[1]), &[NodeId(1), NodeId(2)]), [ids(&[1, 2])]);
     }
 
     /// The remaining voters may lack blocks of large files, which the removal would lose.
@@ -190,7 +193,7 @@ mod tests {
         let wanted = BTreeMap::from([(NodeId(2), node(IntendedRole::Removed))]);
         let members = Membership { joint: true, ..present(&[1, 2, 3, 4], &[]) };
         let step = Step::Voters { voters: ids(&[1, 2, 3, 4]), keep: true };
-        assert_eq!(next(&wanted, &members), Some(step));
+        assert_eq!(next_immediate_step(&wanted, &members), Some(step));
     }
 
     proptest! {

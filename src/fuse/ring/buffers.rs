@@ -64,12 +64,14 @@ const SPARE_BYTES: usize = 60 << 10;
 const PREFAULTED_BYTES: usize = PAYLOAD_AT + (8 << 10);
 
 // Offsets in the kernel's header.
-/// The field `unique` of the `struct fuse_in_header` at the offset 0. That struct begins with the request's length.
+/// The `struct fuse_in_header` of a request, which begins with its length. The header of the answer replaces it.
+const HEADER_AT: usize = 0;
+/// The field `unique` of that struct, which is the id of the request.
 const UNIQUE_AT: usize = 8;
 /// The fixed arguments of the operation, and the room for them. Names and data are in the payload.
 const ARGUMENT_AT: usize = 128;
 const ARGUMENT_BYTES_MAX: usize = 128;
-/// The number of the request (`commit_id`).
+/// The id of the request again (`commit_id`).
 const COMMIT_ID_AT: usize = 264;
 /// The length of the payload: first that of the request, and then that of the answer.
 const PAYLOAD_LEN_AT: usize = 272;
@@ -79,7 +81,7 @@ const IN_HEADER_BYTES: usize = 40;
 // Offsets of our own fields.
 /// The number of the slot's queue plus one. It is 0 in a slot that was never allocated.
 const QUEUE_AT: usize = 512;
-/// The number of the last request whose answer is completely stored.
+/// The id of the last request whose answer is completely stored.
 const ANSWERED_ID_AT: usize = 520;
 /// That answer's errno, the offset of its body from the start of the payload, and the length of the body.
 const ERROR_AT: usize = 528;
@@ -223,8 +225,8 @@ impl<'a> Slot<'a> {
         self.bytes()[at..].first_chunk().copied().unwrap_or([0; BYTES])
     }
 
-    /// Reads a `u32` field as a length.
-    fn len_at(&mut self, at: usize) -> usize {
+    /// Reads a `u32` field, which is a length or an offset.
+    fn u32_at(&mut self, at: usize) -> usize {
         u32::from_ne_bytes(self.field(at)) as usize
     }
 
@@ -233,7 +235,7 @@ impl<'a> Slot<'a> {
         (self.address() + VECTORS_AT) as u64
     }
 
-    /// The number of the slot's last request, or 0 if it never had one.
+    /// The id of the slot's last request, or 0 if it never had one.
     pub fn request_id(&mut self) -> u64 {
         u64::from_ne_bytes(self.field(COMMIT_ID_AT))
     }
@@ -247,8 +249,8 @@ impl<'a> Slot<'a> {
     /// copied to just before its payload.
     pub fn message(&mut self, delivery: Delivery) -> &[u8] {
         // The total length, in the first field of the header, counts the header, the arguments and the payload.
-        let total_len = self.len_at(0);
-        let payload_len = self.len_at(PAYLOAD_LEN_AT);
+        let total_len = self.u32_at(HEADER_AT);
+        let payload_len = self.u32_at(PAYLOAD_LEN_AT);
         let argument_len =
             total_len.saturating_sub(IN_HEADER_BYTES + payload_len).min(ARGUMENT_BYTES_MAX);
         let start = PAYLOAD_AT - argument_len - IN_HEADER_BYTES;
@@ -268,7 +270,7 @@ impl<'a> Slot<'a> {
         // The body goes behind the request's payload. `publish_answer` copies it to the start of the payload, and must
         // be repeatable, so the offset is also at least the body's length: the source and the target never overlap. If
         // the request has no payload, the body goes straight to its final place.
-        let offset = match self.len_at(PAYLOAD_LEN_AT) {
+        let offset = match self.u32_at(PAYLOAD_LEN_AT) {
             0 => 0,
             payload_len => payload_len.max(body.len()),
         };
@@ -289,14 +291,14 @@ impl<'a> Slot<'a> {
 
     /// Copies the stored answer to where the kernel reads it, which destroys the request. It can be repeated.
     pub fn publish_answer(&mut self) {
-        let start = PAYLOAD_AT + self.len_at(BODY_OFFSET_AT);
-        let len = self.len_at(BODY_LEN_AT);
+        let start = PAYLOAD_AT + self.u32_at(BODY_OFFSET_AT);
+        let len = self.u32_at(BODY_LEN_AT);
         if start != PAYLOAD_AT {
             self.bytes().copy_within(start..start + len, PAYLOAD_AT);
         }
         let error = i32::from_ne_bytes(self.field(ERROR_AT));
         let header = header(self.request_id(), error, len);
-        self.put(0, &header.0);
+        self.put(HEADER_AT, &header.0);
         self.put(PAYLOAD_LEN_AT, &(len as u32).to_ne_bytes());
     }
 }

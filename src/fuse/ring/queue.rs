@@ -40,7 +40,7 @@ const ANCHOR: u64 = u64::MAX - 1;
 /// The state of the thread that serves one core's queue.
 pub(crate) struct Queue<'a> {
     /// What the queues of all cores share: the memory of the slots, and the mailboxes.
-    rings: &'a Rings,
+    shared: &'a Rings,
     core: usize,
     device: BorrowedFd<'a>,
     /// This thread's own `io_uring`.
@@ -54,13 +54,13 @@ pub(crate) struct Queue<'a> {
 
 impl<'a> Queue<'a> {
     pub fn new(
-        rings: &'a Rings,
+        shared: &'a Rings,
         core: usize,
         device: BorrowedFd<'a>,
         uring: &'a mut Uring,
     ) -> Self {
         Self {
-            rings,
+            shared,
             core,
             device,
             uring,
@@ -78,7 +78,7 @@ impl<'a> Queue<'a> {
         handle: impl Fn(usize, &[u8]),
         prod: impl Fn(&Arc<AtomicBool>),
     ) -> io::Result<()> {
-        let mailbox = &self.rings.mailboxes[self.core];
+        let mailbox = &self.shared.mailboxes[self.core];
         self.uring.poll(self.uring.anchor.as_raw_fd(), ANCHOR)?;
         self.uring.poll(mailbox.wake.as_raw_fd(), WOKEN)?;
         self.resume(&handle)?;
@@ -87,7 +87,7 @@ impl<'a> Queue<'a> {
             // Set this before emptying the mailbox, so that whoever adds a later answer wakes this thread.
             mailbox.is_asleep.store(true, Ordering::SeqCst);
             self.commit_answers()?;
-            if self.rings.is_stopped() {
+            if self.shared.is_stopped() {
                 return self.uring.submit();
             }
             if self.available == 0 {
@@ -130,7 +130,7 @@ impl<'a> Queue<'a> {
     /// Takes over the slots that a previous daemon has left in the shared memory. The kernel resends none of their
     /// requests, so their callers would hang forever otherwise.
     fn resume(&mut self, handle: &impl Fn(usize, &[u8])) -> io::Result<()> {
-        for mut slot in self.rings.buffers.take_inherited(self.core) {
+        for mut slot in self.shared.buffers.take_inherited(self.core) {
             let number = slot.number;
             let is_unused = slot.request_id() == 0;
             let has_answer = slot.has_answer();
@@ -155,7 +155,7 @@ impl<'a> Queue<'a> {
         handle: &impl Fn(usize, &[u8]),
     ) -> io::Result<bool> {
         if tag == WOKEN {
-            let Mailbox { wake, ping, .. } = &self.rings.mailboxes[self.core];
+            let Mailbox { wake, ping, .. } = &self.shared.mailboxes[self.core];
             let _ = rustix::io::read(wake, &mut [0; 8]);
             // The daemon's watchdog sets `ping` and wakes this thread. Clearing it shows that the thread is not stuck.
             ping.store(0, Ordering::SeqCst);
@@ -183,7 +183,7 @@ impl<'a> Queue<'a> {
 
     /// Commits the answers that are in the mailbox.
     fn commit_answers(&mut self) -> io::Result<()> {
-        let answers = std::mem::take(&mut *self.rings.mailboxes[self.core].answers.lock());
+        let answers = std::mem::take(&mut *self.shared.mailboxes[self.core].answers.lock());
         for answer in answers {
             if let Some(slot) = self.slots.get_mut(&answer.slot) {
                 slot.store_answer(answer.error, &answer.body);
@@ -196,7 +196,7 @@ impl<'a> Queue<'a> {
     /// Doubles the number of slots, as far as the shared memory has room.
     fn grow(&mut self) -> io::Result<()> {
         for _ in 0..self.slots.len().max(SLOTS_MIN) {
-            let Some(slot) = self.rings.buffers.take_new(self.core) else { break };
+            let Some(slot) = self.shared.buffers.take_new(self.core) else { break };
             let number = slot.number;
             self.slots.insert(number, slot);
             self.register(number)?;

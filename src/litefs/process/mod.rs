@@ -8,5 +8,6 @@ pub mod application;
 mod health;
 mod output;
 mod program;
+mod recovery;
 pub mod supervisor;
 pub mod watchdog;

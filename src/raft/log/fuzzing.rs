@@ -65,7 +65,7 @@ pub fn records() -> Vec<Vec<u8>> {
 type Files = Arc<Mutex<BTreeMap<String, Vec<u8>>>>;
 
 /// A disk in memory.
-struct Memory(Files);
+struct MemoryDisk(Files);
 
 struct File {
     files: Files,
@@ -80,7 +80,7 @@ impl File {
     }
 }
 
-impl Disk for Memory {
+impl Disk for MemoryDisk {
     fn list(&self) -> io::Result<Vec<(String, u64)>> {
         let files = self.0.lock();
         Ok(files.iter().map(|(name, bytes)| (name.clone(), bytes.len() as u64)).collect())
@@ -155,11 +155,11 @@ pub fn log(bytes: &[u8]) {
             15 => {
                 let header =
                     SegmentHeader { number: number + 1, nonce: NONCE, previous_end: offset as u64 };
-                keep(&files, number, segment);
+                store_segment(&files, number, segment);
                 number += 1;
                 segment = header.encode();
             }
-            // Damages a byte of this segment at the end.
+            // Marks a byte of this segment, to be damaged after the last operation.
             14 => damage.push((number, usize::from(len) + SEGMENT_HEADER)),
             // Leaves a gap of zeros.
             13 => segment.resize(offset + RECORD_HEADER, 0),
@@ -184,14 +184,14 @@ pub fn log(bytes: &[u8]) {
             kind => write_record(&mut segment, NONCE, offset, kind_of(kind), 0, body),
         }
     }
-    keep(&files, number, segment);
+    store_segment(&files, number, segment);
     for (number, at) in damage {
         let mut files = files.lock();
         if let Some(byte) = files.get_mut(&file_name(number)).and_then(|file| file.get_mut(at)) {
             *byte ^= 0x10;
         }
     }
-    let disk = Memory(files);
+    let disk = MemoryDisk(files);
     if let Ok(found) = recover(&disk) {
         let again = recover(&disk);
         assert!(again.is_ok(), "recovered once, and not again: {:?}", again.err());
@@ -205,7 +205,7 @@ pub fn log(bytes: &[u8]) {
 }
 
 /// Stores a finished segment.
-fn keep(files: &Files, number: u64, mut segment: Vec<u8>) {
+fn store_segment(files: &Files, number: u64, mut segment: Vec<u8>) {
     // Real segments are preallocated with zeros, too.
     segment.resize(segment.len() + 64, 0);
     files.lock().insert(file_name(number), segment);

@@ -1,7 +1,8 @@
-//! The running Raft node: [`RaftNode`] is the API of this crate for the others. The `start` module assembles it.
+//! The running Raft node: [`RaftNode`] is the API of this crate for the others. The `start` module assembles it, and
+//! `proposals`, `reads` and `members` add its methods on those subjects.
 //!
-//! The log has two kinds of proposals. A [`Command`] is an operation on the data, such as a SQLite transaction. A
-//! [`Change`] alters the cluster's metadata, such as the *registry* of its nodes and tokens. Both are applied to the
+//! The log has two kinds of proposals. A `Command` is an operation on the data, such as a SQLite transaction. A
+//! `Change` alters the cluster's metadata, such as the *registry* of its nodes and tokens. Both are applied to the
 //! replicated [`State`], which has that metadata and the position of each database. The databases themselves are behind
 //! the [`Replica`].
 //!
@@ -14,27 +15,27 @@
 //!   copies.
 //! - The *witness* is a third machine without data, whose vote one node of a two-node cluster can borrow.
 
+mod members;
+mod proposals;
+mod reads;
 mod start;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use openraft::ChangeMembers;
 use parking_lot::Mutex;
 use tokio::sync::watch::Receiver;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
 
+use crate::RaftError;
 use crate::compaction::Compactor;
 use crate::config::{Compaction, RaftConfig};
-use crate::endpoints::ReadIndexCall;
-use crate::group::members::{FormerVoters, bootstrap};
+use crate::group::members::bootstrap;
 use crate::group::status::{Leadership, RaftStatus};
 use crate::group::view::CoreState;
-use crate::group::{members, status, transfer};
+use crate::group::{status, transfer};
 use crate::links::Links;
 use crate::log::Log;
 use crate::log::staged::{StagedFiles, StagedName};
@@ -45,21 +46,11 @@ use crate::snapshot::database;
 use crate::snapshot::messages::DatabaseHeader;
 use crate::state_machine::{Raft, SharedMachine};
 use crate::transfer_progress::DatabaseTransfer;
-use crate::types::{CommittedLeaderId, Member, Members, Proposal};
-use crate::wire::{WireEntry, WirePayload, encoded_body_len};
-use crate::{ProposeError, RaftError};
+use crate::types::Members;
 use litefs_py_base::{ClusterVersion, DatabaseName, EntryId, Incarnation, NodeId};
-use litefs_py_logic::cluster::{Change, ChangeRefusal, Command, Fingerprint, State};
-use litefs_py_mesh::{Call, Mesh};
+use litefs_py_logic::cluster::{Fingerprint, State};
+use litefs_py_mesh::Mesh;
 use litefs_py_store::SyncTimer;
-
-/// The longest entry, in bytes. It has to fit into a frame of the mesh.
-const ENTRY_MAX: usize = 8 << 20;
-
-/// While a node catches up, it waits this long for the read index before it asks again.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay after a failed request for the read index.
-const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// This node of the Raft group. It keeps the log in agreement with the other nodes, applies the committed entries to the
 /// replicated [`State`], and tells the [`Replica`] of each. Clones are the same node.
@@ -250,7 +241,7 @@ impl RaftNode {
         self.inner.machine.current_state().state
     }
 
-    /// Notifies when a [`Change`] or a snapshot may have changed [`Self::state`]. Transactions cause no notification.
+    /// Notifies when a `Change` or a snapshot may have changed [`Self::state`]. Transactions cause no notification.
     pub fn metadata_changes(&self) -> Receiver<()> {
         self.inner.machine.changes.subscribe()
     }
@@ -258,12 +249,6 @@ impl RaftNode {
     /// The cluster's version, which is raised once all members run a release that supports it.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.inner.machine.version()
-    }
-
-    /// Refuses a change that needs a later cluster version, so that no entry gets into the log that a member could not
-    /// read.
-    fn check_version(&self, change: &Change) -> Result<(), ProposeError> {
-        Ok(self.cluster_version().require(change.needed_version(), "this change")?)
     }
 
     /// Whether this process, which leads `term`, is the very first leader of the cluster.
@@ -283,115 +268,6 @@ impl RaftNode {
     /// Whether another node's data is what this one had at the same entry, or `None` if this node cannot tell.
     pub fn agrees_with(&self, theirs: Fingerprint) -> Option<bool> {
         self.inner.machine.digests.lock().agrees_with(theirs)
-    }
-
-    /// Proposes a command, if this node is `leader`. It enters the log in `term` or never, so it cannot appear after its
-    /// writer was told that it failed. Returns when openraft has taken the command: two that are submitted one after the
-    /// other get into the log in that order, if at all. [`Replica::applied`] reports the outcome.
-    ///
-    /// # Errors
-    /// The command was not taken.
-    pub fn submit(
-        &self,
-        leader: NodeId,
-        term: u64,
-        command: Command,
-    ) -> BoxFuture<'_, Result<(), ProposeError>> {
-        Box::pin(async move {
-            self.check_proposal(leader, &command)?;
-            self.expedite(command.id().node);
-            self.submit_in_term(term, Proposal::Command(command)).await
-        })
-    }
-
-    /// Notes that a program on `node` is waiting for the log. If this node leads, it sends at once what it has held
-    /// back from that node for a batch.
-    pub fn expedite(&self, node: NodeId) {
-        self.inner.services.pacer.expedite(node.0, Instant::now());
-    }
-
-    /// Like [`RaftNode::submit`], for a change that must enter the log in this term or not at all.
-    ///
-    /// # Errors
-    /// The change was not taken.
-    pub fn submit_change(
-        &self,
-        term: u64,
-        change: Change,
-    ) -> BoxFuture<'_, Result<(), ProposeError>> {
-        Box::pin(async move {
-            self.check_version(&change)?;
-            self.submit_in_term(term, Proposal::Change(change)).await
-        })
-    }
-
-    /// Hands a proposal to openraft, which drops it unless this node is the leader of `term`.
-    async fn submit_in_term(&self, term: u64, proposal: Proposal) -> Result<(), ProposeError> {
-        let write = self.inner.raft.write(proposal);
-        let submitted = write.with_leader(CommittedLeaderId::new(term)).await;
-        submitted.map_err(|error| ProposeError::Stopped(error.to_string()))
-    }
-
-    /// Fails unless this node is `leader`, has the command's staged file, and the entry would not be too long.
-    fn check_proposal(&self, leader: NodeId, command: &Command) -> Result<(), ProposeError> {
-        if leader != self.inner.id {
-            return Err(ProposeError::NotLeader { leader: self.leader() });
-        }
-        // The log refuses to write an entry whose staged file is missing, and that would stop the node.
-        if let Some(name) = StagedName::from_command(command)
-            && !self.inner.staged.confirm_and_retain(name.sha256, name.len)
-        {
-            return Err(ProposeError::NotStaged);
-        }
-        let len = encoded_len(command);
-        if len > ENTRY_MAX {
-            return Err(ProposeError::TooLong { len, max: ENTRY_MAX });
-        }
-        Ok(())
-    }
-
-    /// Returns an entry that is at least as late as all that were committed when this was called. This node asks the
-    /// leader, and the leader asks a quorum. A read that sees that entry is linearizable.
-    ///
-    /// # Errors
-    /// There is no leader or no quorum, or the answer took too long.
-    pub fn read_index(&self, within: Duration) -> BoxFuture<'_, Result<EntryId, RaftError>> {
-        Box::pin(async move {
-            let deadline = Instant::now() + within;
-            let request = async {
-                if self.inner.leadership.borrow().is_leader {
-                    let Services { read_index, witness_proxy: proxy, .. } = &*self.inner.services;
-                    return read_index.read(&self.inner.raft, proxy).await;
-                }
-                let leader = self.leader().ok_or(RaftError::NoLeader)?;
-                let left = deadline.saturating_duration_since(Instant::now());
-                let answer = ReadIndexCall::call(&*self.inner.links, leader, &(), left).await;
-                answer.map_err(|error| RaftError::Peer { node: leader, why: error.to_string() })
-            };
-            timeout(within, request).await.map_err(|_| RaftError::Timeout(within))?
-        })
-    }
-
-    /// Waits until this node has applied everything that was committed when this was called, however long that takes.
-    /// Returns the index that it has waited for.
-    pub fn catch_up(&self) -> BoxFuture<'_, u64> {
-        Box::pin(async move {
-            let committed = loop {
-                match self.read_index(CATCH_UP_TIMEOUT).await {
-                    Ok(entry) => break entry.index,
-                    Err(_) => tokio::time::sleep(CATCH_UP_RETRY_DELAY).await,
-                }
-            };
-            self.until_applied(committed).await;
-            committed
-        })
-    }
-
-    /// Waits until [`Self::state`] has the entry with this index.
-    pub async fn until_applied(&self, index: u64) {
-        let mut applied = self.applied();
-        // This cannot fail, because `self` has the sender.
-        let _ = applied.wait_for(|entry| entry.is_some_and(|entry| entry.index >= index)).await;
     }
 
     /// Hands leadership over to another voter. Waits until that voter has all entries, and then
@@ -433,71 +309,6 @@ impl RaftNode {
     /// The members according to Raft, committed or not, and which of them vote.
     pub fn membership(&self) -> Receiver<Membership> {
         self.inner.membership.clone()
-    }
-
-    /// On the leader: proposes a change of the cluster's metadata. Returns when this node has applied it. The inner
-    /// result says whether the state machine has accepted or refused it.
-    ///
-    /// # Errors
-    /// The change could not be proposed, or its outcome is unknown. [`ProposeError`] says after which errors the change
-    /// may still be committed.
-    pub fn change_registry(
-        &self,
-        change: Change,
-    ) -> BoxFuture<'_, Result<Result<(), ChangeRefusal>, ProposeError>> {
-        Box::pin(async move {
-            self.check_version(&change)?;
-            members::change_registry(&self.inner.raft, change).await
-        })
-    }
-
-    /// On the leader: adds a node that replicates and does not vote.
-    ///
-    /// # Errors
-    /// This node does not lead, or another change of the members is not finished.
-    pub fn add_learner(
-        &self,
-        node: NodeId,
-        member: Member,
-    ) -> BoxFuture<'_, Result<(), RaftError>> {
-        let change = ChangeMembers::AddNodes(BTreeMap::from([(node.0, member)]));
-        members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
-    }
-
-    /// On the leader: makes exactly these members the voters. `former` says what becomes of the other voters. A witness
-    /// that is not among the new ones loses its vote, until [`Self::adjust_witness`] gives it another.
-    ///
-    /// # Errors
-    /// This node does not lead, one of them is not a member, or another change is not finished.
-    pub fn set_voters(
-        &self,
-        voters: impl IntoIterator<Item = NodeId>,
-        former: FormerVoters,
-    ) -> BoxFuture<'_, Result<(), RaftError>> {
-        let voters = voters.into_iter().map(|node| node.0).collect();
-        members::change_membership(
-            &self.inner.raft,
-            ChangeMembers::ReplaceAllVoters(voters),
-            former,
-        )
-    }
-
-    /// On the leader: changes the name or address of a member.
-    ///
-    /// # Errors
-    /// This node does not lead, or another change of the members is not finished.
-    pub fn set_member(&self, node: NodeId, member: Member) -> BoxFuture<'_, Result<(), RaftError>> {
-        let change = ChangeMembers::SetNodes(BTreeMap::from([(node.0, member)]));
-        members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
-    }
-
-    /// On the leader: removes a learner.
-    ///
-    /// # Errors
-    /// This node does not lead, the other one votes, or another change is not finished.
-    pub fn remove_learner(&self, node: NodeId) -> BoxFuture<'_, Result<(), RaftError>> {
-        let change = ChangeMembers::RemoveNodes(BTreeSet::from([node.0]));
-        members::change_membership(&self.inner.raft, change, FormerVoters::Learners)
     }
 
     /// Blocks until the committed mark of the log is durable, at least up to the entries that were applied when this
@@ -621,11 +432,4 @@ impl RaftNode {
 #[allow(clippy::needless_pass_by_value)] // for `map_err`
 fn stopped(error: impl ToString) -> RaftError {
     RaftError::Stopped(error.to_string())
-}
-
-/// The length of the entry of a command, in bytes.
-fn encoded_len(command: &Command) -> usize {
-    // The clone is cheap: it shares the pages.
-    let payload = WirePayload::Command(command.clone());
-    encoded_body_len(&WireEntry { id: EntryId::default(), payload })
 }

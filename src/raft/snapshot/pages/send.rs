@@ -29,8 +29,8 @@ const LAST_ROUND_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 64 << 20 };
 /// The round with this number is the last, however much is missing. It is reached if applications change pages faster
 /// than those can be sent.
 const ROUNDS_MAX: u32 = 6;
-/// Bytes of pages in one frame, before compression.
-const FRAME_BYTES: usize = 256 << 10;
+/// Bytes of pages in one message, before compression.
+const BATCH_BYTES: usize = 256 << 10;
 /// Except in the last round, the position is released after reading this many bytes.
 const HELD_BYTES_MAX: u64 = 8 << 20;
 
@@ -99,7 +99,7 @@ pub async fn send_pages(
 async fn send_offer(stream: &mut Stream, offer: &Offer, sums: &[u64]) -> Result<(), LinkError> {
     stream.sender.send(encode(&Part::Offer(offer.clone()))).await?;
     // Each checksum has 8 bytes.
-    for sums in sums.chunks(FRAME_BYTES / 8) {
+    for sums in sums.chunks(BATCH_BYTES / 8) {
         let bytes: Vec<u8> = sums.iter().flat_map(|sum| sum.to_be_bytes()).collect();
         stream.sender.send(encode(&Part::Chunk(bytes.into()))).await?;
     }
@@ -139,7 +139,7 @@ fn unexpected(reply: Reply) -> LinkError {
     }
 }
 
-/// Reads the missing pages of one round, and passes them to `emit` in compressed frames. SQLite's lock-byte page is
+/// Reads the missing pages of one round, and passes them to `emit` in compressed messages. SQLite's lock-byte page is
 /// skipped.
 ///
 /// In the last round, this reads at the offered position, and checks each page against its offered checksum. (If that
@@ -155,9 +155,9 @@ fn read_missing(
 ) -> io::Result<()> {
     let size = offer.page_size as usize;
     let lock_byte_page = lock_page(offer.page_size);
-    // The page numbers and the bytes of the next frame.
+    // The page numbers and the bytes of the next message.
     let mut numbers = Vec::new();
-    let mut bytes = Vec::with_capacity(FRAME_BYTES);
+    let mut bytes = Vec::with_capacity(BATCH_BYTES);
     let mut page = Vec::new();
     let mut bytes_read_at_position = 0_u64;
     if !is_last_round {
@@ -181,8 +181,8 @@ fn read_missing(
         numbers.push(pgno);
         bytes.extend_from_slice(&page);
         bytes_read_at_position += size as u64;
-        let is_frame_full = bytes.len() + size > FRAME_BYTES;
-        if is_frame_full {
+        let is_batch_full = bytes.len() + size > BATCH_BYTES;
+        if is_batch_full {
             emit_pages(&mut numbers, &mut bytes, progress, emit)?;
             if !is_last_round && bytes_read_at_position >= HELD_BYTES_MAX {
                 database.pages.release_position();
@@ -194,7 +194,7 @@ fn read_missing(
     emit_pages(&mut numbers, &mut bytes, progress, emit)
 }
 
-/// Emits the pages that were collected as one frame, and empties the two buffers.
+/// Emits the pages that were collected as one message, and empties the two buffers.
 fn emit_pages(
     numbers: &mut Vec<u32>,
     bytes: &mut Vec<u8>,
