@@ -8,7 +8,9 @@
 //!    continues in the background.
 //!
 //! The operator's answer is a [`Told`]: `Done` if the change is complete, and `Accepted` if it is still going on. The
-//! *roster* is this node's copy of Raft's list of members, and the *mesh* is its set of connections to them.
+//! *roster* is this node's copy of Raft's list of members, which `current_members` returns once it has caught up. The
+//! *mesh* is the set of connections to them. A voter that is removed is first `Leaving`, which can be cancelled, and step 4
+//! makes it `Removed` when that is safe. Until Raft has followed the registry, a member has a *waiting change*.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -194,11 +196,10 @@ impl MembershipManager {
         let token = JoinToken::create(&authority.signs.certificate_pem).map_err(unavailable)?;
         let now = unix_seconds();
         let expires = now + ttl_seconds;
-        let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
+        let role = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
         let id = token.id.clone();
         let secret_sha256 = secret_sha256(&token.secret());
-        let change =
-            Change::CreateToken { id: id.clone(), secret_sha256, expires, role: part, now };
+        let change = Change::CreateToken { id: id.clone(), secret_sha256, expires, role, now };
         self.change_registry(change).await?;
         Ok(Told::Token { token: token.to_string(), id, expires_seconds: expires })
     }
@@ -220,8 +221,8 @@ impl MembershipManager {
         // `None` says that the address is for a new member, and not for one that moves.
         address::check(&members, None, &address)?;
         let id = self.next_node_id(&members);
-        let part = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
-        let record = Node { name: name.clone(), address, role: part };
+        let role = if learner { IntendedRole::Learner } else { IntendedRole::Voter };
+        let record = Node { name: name.clone(), address, role };
         self.change_registry(Change::Register { node: id, record }).await?;
         self.reconcile_and_wait().await?;
         Ok(Told::Done { name, id })

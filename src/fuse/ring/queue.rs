@@ -33,13 +33,14 @@ const SLOTS_MIN: usize = 4;
 /// The poll of the mailbox's eventfd.
 const WOKEN: u64 = u64::MAX;
 /// The poll of `Uring::anchor`, an idle second ring. It never completes. While a poll of a ring is pending, the kernel
-/// cancels all commands of an exiting thread at once, so that no request goes to a slot that nobody serves.
+/// cancels all commands of an exiting thread at once (`io_uring_cancel_generic`). Otherwise its slots would stay available
+/// for some milliseconds, and their requests would be lost.
 const ANCHOR: u64 = u64::MAX - 1;
 
 /// The state of the thread that serves one core's queue.
 pub(crate) struct Queue<'a> {
     /// What the queues of all cores share: the memory of the slots, and the mailboxes.
-    rings: &'a Rings,
+    shared: &'a Rings,
     core: usize,
     device: BorrowedFd<'a>,
     /// This thread's own `io_uring`.
@@ -53,13 +54,13 @@ pub(crate) struct Queue<'a> {
 
 impl<'a> Queue<'a> {
     pub fn new(
-        rings: &'a Rings,
+        shared: &'a Rings,
         core: usize,
         device: BorrowedFd<'a>,
         uring: &'a mut Uring,
     ) -> Self {
         Self {
-            rings,
+            shared,
             core,
             device,
             uring,
@@ -70,14 +71,14 @@ impl<'a> Queue<'a> {
     }
 
     /// Serves until the mount ends or the rings are stopped. `handle` gets each request with the number of its slot.
-    /// `prod` causes a request on this core in the background. It keeps the flag that it gets set meanwhile, and does
-    /// nothing if that is set already.
+    /// `prod` causes a request on this core in the background. It sets the given flag until that request is answered, and
+    /// does nothing if the flag is set.
     pub fn run(
         &mut self,
         handle: impl Fn(usize, &[u8]),
         prod: impl Fn(&Arc<AtomicBool>),
     ) -> io::Result<()> {
-        let mailbox = &self.rings.mailboxes[self.core];
+        let mailbox = &self.shared.mailboxes[self.core];
         self.uring.poll(self.uring.anchor.as_raw_fd(), ANCHOR)?;
         self.uring.poll(mailbox.wake.as_raw_fd(), WOKEN)?;
         self.resume(&handle)?;
@@ -86,7 +87,7 @@ impl<'a> Queue<'a> {
             // Set this before emptying the mailbox, so that whoever adds a later answer wakes this thread.
             mailbox.is_asleep.store(true, Ordering::SeqCst);
             self.commit_answers()?;
-            if self.rings.is_stopped() {
+            if self.shared.is_stopped() {
                 return self.uring.submit();
             }
             if self.available == 0 {
@@ -98,6 +99,8 @@ impl<'a> Queue<'a> {
                 self.uring.submit()?;
                 prod(&self.backlog.is_prodding);
             }
+            // The kernel refills a committed slot at once if it has a backlog. So a slot that stays available after a submit
+            // without waiting proves that the backlog is empty.
             if self.backlog.is_testing() {
                 self.uring.submit()?;
             } else {
@@ -127,7 +130,7 @@ impl<'a> Queue<'a> {
     /// Takes over the slots that a previous daemon has left in the shared memory. The kernel resends none of their
     /// requests, so their callers would hang forever otherwise.
     fn resume(&mut self, handle: &impl Fn(usize, &[u8])) -> io::Result<()> {
-        for mut slot in self.rings.buffers.take_inherited(self.core) {
+        for mut slot in self.shared.buffers.take_inherited(self.core) {
             let number = slot.number;
             let is_unused = slot.request_id() == 0;
             let has_answer = slot.has_answer();
@@ -152,7 +155,7 @@ impl<'a> Queue<'a> {
         handle: &impl Fn(usize, &[u8]),
     ) -> io::Result<bool> {
         if tag == WOKEN {
-            let Mailbox { wake, ping, .. } = &self.rings.mailboxes[self.core];
+            let Mailbox { wake, ping, .. } = &self.shared.mailboxes[self.core];
             let _ = rustix::io::read(wake, &mut [0; 8]);
             // The daemon's watchdog sets `ping` and wakes this thread. Clearing it shows that the thread is not stuck.
             ping.store(0, Ordering::SeqCst);
@@ -180,7 +183,7 @@ impl<'a> Queue<'a> {
 
     /// Commits the answers that are in the mailbox.
     fn commit_answers(&mut self) -> io::Result<()> {
-        let answers = std::mem::take(&mut *self.rings.mailboxes[self.core].answers.lock());
+        let answers = std::mem::take(&mut *self.shared.mailboxes[self.core].answers.lock());
         for answer in answers {
             if let Some(slot) = self.slots.get_mut(&answer.slot) {
                 slot.store_answer(answer.error, &answer.body);
@@ -193,7 +196,7 @@ impl<'a> Queue<'a> {
     /// Doubles the number of slots, as far as the shared memory has room.
     fn grow(&mut self) -> io::Result<()> {
         for _ in 0..self.slots.len().max(SLOTS_MIN) {
-            let Some(slot) = self.rings.buffers.take_new(self.core) else { break };
+            let Some(slot) = self.shared.buffers.take_new(self.core) else { break };
             let number = slot.number;
             self.slots.insert(number, slot);
             self.register(number)?;
