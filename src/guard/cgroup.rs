@@ -8,9 +8,9 @@
 //! # Rules
 //!
 //! - **No container starts after the kill.** A project's containers start only with the *permit*, a file that each of
-//!   them mounts and that exists only during a grant. Their kill first forbids new control groups, and then removes the
-//!   existing ones. Without this, a container whose start was under way survives the kill, and runs beside its
-//!   successor.
+//!   them mounts and that [`Project`](crate::compose::Project) keeps only during a grant. [`Cgroup::kill`] first forbids
+//!   new control groups, and then removes the existing ones. Without this, a container whose start was under way survives
+//!   the kill, and runs beside its successor.
 
 use std::fs;
 use std::io;

@@ -8,15 +8,15 @@
 //! 2. [`Forwarder::connect`] tries the instances of the present [`Route`] until one accepts the connection. The local
 //!    instance is connected directly, and a remote one by a tunnel through the *node*, the litefs-py daemon on this
 //!    machine. While there is no instance, the client waits. Nothing is read from it yet, so no byte is ever sent twice.
-//! 3. [`Forwarder::forward`] relays the bytes. It closes the connection when the instance's grant ends, so that no
-//!    client waits for a frozen machine.
+//! 3. [`Forwarder::forward`] relays the bytes. It closes the connection to a remote instance when that instance's grant
+//!    ends, so that no client waits for a frozen machine.
 //!
 //! With `--every-machine`, all machines have an instance. A connection goes to the local one, and otherwise to any other
 //! that is ready. That instance's node first catches up with all commits, so the client finds what it has written
 //! elsewhere.
 //!
-//! With `--write-behind`, the application's writes return before a quorum has them. A [`GuardGate`] then holds the
-//! instance's answers until a quorum has the writes before them.
+//! With `--write-behind`, the application's writes return before a quorum has them. An *output gate* ([`GuardGate`]) then
+//! holds the instance's answers until a quorum has the writes before them.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -71,7 +71,7 @@ pub struct Route {
     /// The instances of the other machines that have a grant.
     pub remote: Vec<RemoteInstance>,
     /// An operation such as an update or a restore is under way, and will end with an instance.
-    pub has_operation: bool,
+    pub awaits_operation: bool,
 }
 
 /// The instance of another machine.
@@ -139,11 +139,11 @@ pub struct Forwarder {
     /// The source addresses for connections to the local instance. Where possible, that is the client's own address, so
     /// that the application sees who is calling. With `None`, the kernel chooses one.
     pub source_addresses: watch::Sender<Option<ClientSources>>,
-    /// The networks for which a firewall has dropped such a connection from the client's own address. Their clients are
-    /// connected from an address of this machine instead.
+    /// The networks for which a firewall has dropped a connection that had the client's own address as its source. Their
+    /// clients are connected from an address of this machine instead.
     pub(super) firewalled_networks: DroppedClients,
     /// The output gate of the last instance on this machine that had one.
-    pub(super) gate: watch::Sender<Option<Arc<GuardGate>>>,
+    pub(super) output_gate: watch::Sender<Option<Arc<GuardGate>>>,
     /// The forwarded requests that the local instance has not answered yet.
     pub(super) open_requests: Arc<OpenRequests>,
     /// Limits the concurrent requests to the node to [`NODE_REQUESTS_MAX`].
@@ -175,7 +175,7 @@ impl Forwarder {
             route,
             source_addresses: watch::Sender::default(),
             firewalled_networks: DroppedClients::default(),
-            gate: watch::Sender::default(),
+            output_gate: watch::Sender::default(),
             open_requests: Arc::default(),
             node_request_permits: Semaphore::new(NODE_REQUESTS_MAX),
             slots: Arc::new(Semaphore::new(slots.clamp(1, Semaphore::MAX_PERMITS))),
@@ -241,11 +241,8 @@ impl Forwarder {
         // A remote instance may be frozen or behind a network partition, so the relay ends when its epoch leaves the
         // route. For the local instance, this never completes, because the kernel closes its connections when it ends.
         let epoch_ends = async {
-            let is_over = |route: &Route| {
-                remote_epoch
-                    .is_some_and(|epoch| route.remote.iter().all(|remote| remote.epoch != epoch))
-            };
-            self.until_route(is_over).await;
+            let Some(epoch) = remote_epoch else { return std::future::pending().await };
+            self.until_route(|route| route.remote.iter().all(|remote| remote.epoch != epoch)).await;
             sleep(LINGER_TIME).await;
         };
         relay(Side::Tcp(client), instance, tracker, epoch_ends).await;
@@ -262,11 +259,11 @@ impl Forwarder {
     /// without a limit, and the time begins anew after it.
     async fn until_wait_timeout(&self) {
         loop {
-            let operation_begins = self.until_route(|route| route.has_operation);
+            let operation_begins = self.until_route(|route| route.awaits_operation);
             if timeout(WAIT_TIMEOUT, operation_begins).await.is_err() {
                 return;
             }
-            self.until_route(|route| !route.has_operation).await;
+            self.until_route(|route| !route.awaits_operation).await;
         }
     }
 
@@ -302,9 +299,8 @@ impl Forwarder {
         let mut attempts =
             FuturesUnordered::from_iter([self.try_candidate(first, listen_address, client)]);
         while !attempts.is_empty() {
-            let finished_attempt =
-                timeout(NEXT_INSTANCE_DELAY, attempts.next()).await.ok().flatten();
-            if let Some(connected) = finished_attempt.flatten() {
+            let finished = timeout(NEXT_INSTANCE_DELAY, attempts.next()).await;
+            if let Ok(Some(Some(connected))) = finished {
                 return Some(connected);
             }
             // An attempt has failed or is slow, so the next candidate joins those that are still under way.
@@ -338,7 +334,7 @@ impl Forwarder {
                 let sources = self.source_addresses.borrow().clone();
                 // A gate of another epoch is left from an earlier instance. Without a gate of its own, an instance has no
                 // writes that return early.
-                let gate = self.gate.borrow().clone().filter(|gate| gate.epoch == epoch);
+                let gate = self.output_gate.borrow().clone().filter(|gate| gate.epoch == epoch);
                 let tracker = self.open_requests.track();
                 let connecting =
                     connect_for(Some(client), target, sources.as_ref(), &self.firewalled_networks);

@@ -29,7 +29,7 @@ pub struct GuardProcess {
     /// The API of the litefs-py daemon on this machine.
     pub(super) node: Arc<dyn Node>,
     /// A random number by which the cluster tells this process from another one for the same application and machine.
-    pub(super) number: u32,
+    pub(super) random_id: u32,
     pub(super) signals: Signals,
     /// Relays accepted clients to wherever the application runs.
     pub(super) forwarder: Arc<Forwarder>,
@@ -59,7 +59,7 @@ fn raise_open_files() -> Option<u64> {
 }
 
 /// Reports the start to systemd, and then keeps feeding its watchdog timer if that is enabled (`sd_notify(3)`).
-async fn notify_systemd() {
+async fn report_start_and_feed_watchdog() {
     // These fail if systemd is not listening.
     let _ = sd_notify::notify(&[NotifyState::Ready]);
     let Some(limit) = sd_notify::watchdog_enabled() else { return };
@@ -77,7 +77,7 @@ impl GuardProcess {
         Ok(Self {
             forwarder: Forwarder::new(Arc::clone(&node)),
             node,
-            number: rand::random(),
+            random_id: rand::random(),
             signals: Signals::new().map_err(GuardError::system("handle signals"))?,
             original_open_files_limit,
             kept_grant: None,
@@ -117,11 +117,12 @@ impl GuardProcess {
     /// Tells systemd that the guard has started, and from then on that it is alive. A further call does nothing.
     pub fn tell_systemd(&mut self) {
         if !std::mem::replace(&mut self.has_notified_systemd, true) {
-            tokio::spawn(notify_systemd());
+            tokio::spawn(report_start_and_feed_watchdog());
         }
     }
 
     /// Waits for `time` between two guards. Returns true at once if a signal such as SIGTERM asks the process to exit.
+    // RENAME sleep_unless_stopped -> is_stopped_within
     pub async fn sleep_unless_stopped(&mut self, time: Duration) -> bool {
         let stop = async { while !matches!(self.signals.receive().await, SignalAction::Stop) {} };
         timeout(time, stop).await.is_ok()

@@ -50,11 +50,10 @@ pub struct Heartbeat {
     pub report: watch::Sender<GuardReport>,
     /// The leader's last answer. It is `None` until the first one.
     pub renewal: watch::Sender<Option<Renewal>>,
-    /// Set by the supervisor of the instance, to a port of the application that still answered after the instance was
-    /// killed. The guard's periodic inspection of the machine reads it, and adds a warning to the report.
+    /// A port of the application that still answered after the instance was killed. This and the next field are not used
+    /// here: the supervisor of the instance sets them, and the periodic inspection of the machine turns them into warnings.
     pub surviving_port: watch::Sender<Option<SocketAddr>>,
-    /// Set by the supervisor too, to what somebody has done to the instance's containers, once that is undone. The
-    /// inspection takes it from here for another warning.
+    /// Describes how somebody has replaced the instance's containers, after the guard has reverted that.
     pub undone_change: watch::Sender<Option<String>>,
     /// Wakes [`Self::send_reports`] when the application's status has changed in the Raft log.
     status_changed: Notify,
@@ -102,11 +101,12 @@ impl Heartbeat {
                 self.fetches_images && matches!(error, Some(GuardError::MissingImage(_)));
         });
         self.report.send_if_modified(|report| {
-            // The leader gives no grant to a guard with `is_leaving`, so the flag also stands for an obstacle. A new guard
-            // sets it until its first inspection, so it may have to be cleared although the obstacle stays `None`.
-            let was_unavailable = std::mem::replace(&mut report.is_leaving, obstacle.is_some());
+            // The flag `is_leaving` makes the guard decline grants, whatever the reason. A new guard sets it until its
+            // first inspection, so it may change although the obstacle does not. An exiting guard inspects no more.
+            let declines_grants = obstacle.is_some();
+            let declined_before = std::mem::replace(&mut report.is_leaving, declines_grants);
             if report.obstacle == obstacle {
-                return was_unavailable != report.is_leaving;
+                return declined_before != declines_grants;
             }
             if let Some(why) = &obstacle {
                 tracing::warn!("this machine is no standby: {why}");
@@ -192,8 +192,9 @@ impl Heartbeat {
         }
     }
 
-    /// Follows the application's status in the Raft log, and never returns. After each change, it tells the forwarder
-    /// which other machines have an instance, and triggers a report. `own_node` is the name of this machine's node.
+    /// Follows the application's status in the Raft log, and never returns. After each change, it tells the `forwarder`,
+    /// the guard's TCP proxy for clients, which other machines have an instance, and triggers a report. `own_node` is the
+    /// name of this machine's node.
     pub async fn follow_status(&self, own_node: &str, forwarder: &Forwarder) -> Infallible {
         // Wait for the leader's first answer.
         self.until_renewal(|_| true).await;
@@ -218,7 +219,7 @@ impl Heartbeat {
                 route.remote = remote;
                 // Clients wait for an operation such as an update, unless it has `trouble`: it cannot be rolled back
                 // at present, and the application stays down meanwhile.
-                route.has_operation =
+                route.awaits_operation =
                     status.operation.as_ref().is_some_and(|operation| operation.trouble.is_none());
             });
             self.status_changed.notify_one();

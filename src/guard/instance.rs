@@ -41,7 +41,7 @@ pub struct Instance {
     /// The watchdog already knows that this machine is the active one.
     has_sent_activate: AtomicBool,
     /// The last write that the kernel has refused because its path is not among those that the instance may write.
-    pub refusal: LastRefusal,
+    pub refused_writes: LastRefusal,
 }
 
 /// What the watchdog has reported so far.
@@ -79,12 +79,12 @@ impl Instance {
             end,
             progress: Arc::clone(&progress),
             has_sent_activate: is_active.into(),
-            refusal: LastRefusal::default(),
+            refused_writes: LastRefusal::default(),
         };
         tokio::spawn(collect_events(
             UnixStream::from_std(guard_end)?,
             progress,
-            instance.refusal.clone(),
+            instance.refused_writes.clone(),
             end_sender,
         ));
         instance.set_deadline(deadline);
@@ -199,7 +199,7 @@ async fn collect_events(
             Ok(WatchdogEvent::Succeeded) => progress.has_succeeded.store(true, Ordering::Relaxed),
             Ok(WatchdogEvent::Refused(what)) => refusal.set(what),
             // The watchdog cannot find out which writes are refused on this machine.
-            Ok(WatchdogEvent::Unwatched(note)) => tracing::warn!("{note}"),
+            Ok(WatchdogEvent::RefusalsUnobservable(note)) => tracing::warn!("{note}"),
             Ok(WatchdogEvent::Ended(how)) => {
                 end.send_replace(Some(how));
                 return;

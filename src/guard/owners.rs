@@ -1,9 +1,9 @@
 //! Gives an application's replicated files to the users and groups of the same names on this machine.
 //!
 //! Files store numeric owners. Distributions number their system users in the order of installation, so the user
-//! `gitea` may be 104 on one machine and 112 on the next. Before each start of the application, [`adopt`] therefore
+//! `gitea` may be 104 on one machine and 112 on the next. Before each start of the application, [`renumber_owners`] therefore
 //! changes the owners of its files to this machine's numbers. The names of its users and groups are those that
-//! `litefs-py app add` has [`Observed`]. For an application without such names, [`give`] hands a directory to one user.
+//! `litefs-py app add` has [`Observed`]. For an application without such names, [`chown_tree`] hands a directory to one user.
 //!
 //! [`RECORD_FILE`] in the application's directory says which numbers stand for each name. A change has three steps, so
 //! that any machine can finish one that was interrupted:
@@ -162,6 +162,7 @@ fn renumber(
 
 /// Gives a path to a user, with all below it that belongs to the path's present owner. The path's present group is
 /// replaced likewise, unless it is root's.
+// RENAME give -> chown_tree
 pub fn give(top: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let metadata = top.metadata()?;
     if metadata.uid() == uid {
@@ -182,7 +183,7 @@ fn different_number_error(name: &str) -> io::Error {
     ))
 }
 
-/// Fails if [`give`] would take the path away from a user other than root. An application that runs on all machines at
+/// Fails if [`chown_tree`] would take the path away from a user other than root. An application that runs on all machines at
 /// once needs this check, because the other machines would lose access to their files.
 pub fn check_can_give(top: &Path, user: &User) -> io::Result<()> {
     let has_other_owner =
@@ -190,7 +191,7 @@ pub fn check_can_give(top: &Path, user: &User) -> io::Result<()> {
     if has_other_owner { Err(different_number_error(&user.name)) } else { Ok(()) }
 }
 
-/// Fails if [`adopt`] would change an owner in the application's directory, which the other machines may be using.
+/// Fails if [`renumber_owners`] would change an owner in the application's directory, which the other machines may be using.
 pub fn check_nothing_to_adopt(directory: &Path, observed: &Observed) -> io::Result<()> {
     let OwnerRecord { users, groups } = OwnerRecord::read(directory)?;
     let mut to_change = users.next_moves(&Accounts::users().numbers_of(&observed.users));
@@ -203,6 +204,7 @@ pub fn check_nothing_to_adopt(directory: &Path, observed: &Observed) -> io::Resu
 
 /// Makes the files in an application's directory belong to this machine's users and groups of the observed names. The
 /// files below the relative paths `skipped` have this machine's numbers already.
+// RENAME adopt -> renumber_owners
 pub fn adopt(directory: &Path, observed: &Observed, skipped: &[&Path]) -> io::Result<()> {
     let local_users = &Accounts::users().numbers_of(&observed.users);
     let local_groups = &Accounts::groups().numbers_of(&observed.groups);

@@ -1,8 +1,8 @@
 //! Gives each machine the same directories above an application's data, such as `/home/ada` above `/home/ada/wiki`.
 //!
 //! Their owners and modes may be all that keeps other users from the data. So `litefs-py app add` records them on the
-//! first machine, and every other machine creates the missing ones alike and checks that its own are no more open. All
-//! functions here block the calling thread.
+//! first machine, and every other machine creates the missing ones alike and checks that its own keep private data
+//! private too. All functions here block the calling thread.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};

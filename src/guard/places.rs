@@ -59,7 +59,7 @@ pub struct Place {
 }
 
 impl Place {
-    /// A directory place whose usual path on this machine is not known.
+    /// A directory place without a usual path, which the caller may add.
     pub fn new(label: String, path_on_mount: PathBuf) -> Self {
         Self { label, path_on_mount, usual_path: None, is_file: false, volume: None }
     }
@@ -220,7 +220,7 @@ impl Choices {
         self.replicate.iter().any(|replicated| path.starts_with(replicated))
     }
 
-    /// Fails if one of the `replicated` paths of the machine cannot be kept on the replicated `mount`.
+    /// Fails if one of the `replicated` paths, chosen or derived, cannot be kept on the replicated `mount`.
     pub fn check(&self, replicated: &[&Path], mount: &Path) -> Result<(), GuardError> {
         for path in replicated {
             let is_system_file = path.is_file() && path.parent() == Some(Path::new("/etc"));

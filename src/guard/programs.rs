@@ -105,8 +105,8 @@ fn fingerprint(programs: &Programs) -> String {
 
 impl ProgramRecord {
     /// Reads the record in an application's directory. One that is missing or damaged is empty.
-    fn read(data: &Path) -> Self {
-        serde_json::from_slice(&fs::read(data.join(RECORD_FILE)).unwrap_or_default())
+    fn read(app_directory: &Path) -> Self {
+        serde_json::from_slice(&fs::read(app_directory.join(RECORD_FILE)).unwrap_or_default())
             .unwrap_or_default()
     }
 
@@ -154,10 +154,12 @@ fn defined(settings: &Settings) -> Option<&Programs> {
 /// Fails if this machine has another program than the one that has run last.
 pub fn check(settings: &Settings) -> Result<(), GuardError> {
     let Some(defined) = defined(settings) else { return Ok(()) };
-    let (local, data) = (hash_all(defined.keys()), settings.data());
-    let Some(path) =
-        ProgramRecord::read(&data).first_disallowed_program(&settings.node, &local, defined)
-    else {
+    let (local, app_directory) = (hash_all(defined.keys()), settings.data());
+    let Some(path) = ProgramRecord::read(&app_directory).first_disallowed_program(
+        &settings.node,
+        &local,
+        defined,
+    ) else {
         return Ok(());
     };
     Err(GuardError::Obstacle(format!(
@@ -169,13 +171,13 @@ pub fn check(settings: &Settings) -> Result<(), GuardError> {
 /// Records this machine's programs. Call this on the machine that runs the application, once it has passed [`check`].
 pub fn record(settings: &Settings) -> Result<(), GuardError> {
     let Some(defined) = defined(settings) else { return Ok(()) };
-    let data = settings.data();
+    let app_directory = settings.data();
     // The application may refuse to initialise a directory that is not empty, so the record must not be the first file
     // there. An empty directory has no data to protect anyway.
-    if fs::read_dir(&data).is_ok_and(|mut entries| entries.next().is_none()) {
+    if fs::read_dir(&app_directory).is_ok_and(|mut entries| entries.next().is_none()) {
         return Ok(());
     }
-    let (last, path) = (ProgramRecord::read(&data), data.join(RECORD_FILE));
+    let (last, path) = (ProgramRecord::read(&app_directory), app_directory.join(RECORD_FILE));
     let new = last.clone().after(&settings.node, hash_all(defined.keys()));
     let write = || durable::write(&path, &serde_json::to_vec_pretty(&new)?);
     // If the application runs on every machine, a record that differs only in its node is not rewritten, because all

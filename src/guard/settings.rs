@@ -97,14 +97,18 @@ pub struct Settings {
     /// The definition that the guard runs. It is `None` for an application that was started by hand.
     pub installation: Option<InstalledDefinition>,
     /// The values of `--with`: the applications that have to run on the same machine, and start before this one.
+    // RENAME with -> partners
     pub with: Vec<String>,
     /// The guards of the other nodes run on this machine too, as in `litefs-py dev`. They all listen on the same ports.
     pub shares_machine: bool,
-    /// The addresses on which the guard accepts clients. Each leads to the address at the same position of `to`.
+    /// The addresses on which the guard accepts clients. Each leads to the address at the same position of `app_addresses`.
+    // RENAME listen -> listen_addresses
     pub listen: Vec<SocketAddr>,
     /// The addresses on which the application itself listens.
+    // RENAME to -> app_addresses
     pub to: Vec<SocketAddr>,
     /// The floating IP address that follows the application, and the network interface for it.
+    // RENAME address -> floating_address
     pub address: Option<AddressSpec>,
     pub interface: Option<String>,
     /// How the application's health is checked.
@@ -117,6 +121,7 @@ pub struct Settings {
 
 impl Settings {
     /// The application's directory on the mount.
+    // RENAME data -> app_directory
     pub fn data(&self) -> PathBuf {
         self.mount.join(&self.options.directory)
     }

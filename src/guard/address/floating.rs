@@ -4,10 +4,8 @@
 //! second. At each renewal, the guard calls [`FloatingAddress::hold`], which adds the address with a lifetime that ends
 //! with the lease. So the kernel removes the address even if the guard is killed.
 //!
-//! Before a guard offers to run the application, [`AddressConflict::check`] makes sure that no unrelated machine uses
-//! the address. It *probes* the network: it asks by ARP or neighbour discovery who has the address. An answer proves a
-//! conflict only while no machine runs the application. So there is no probe during a failover, when the machine that
-//! ran it last may still answer, or a network switch may answer for it (proxy ARP).
+//! [`super::conflict`] uses [`FloatingAddress::find_lasting_conflict`] to make sure beforehand that no unrelated machine
+//! has the address.
 //!
 //! # Rules
 //!
@@ -26,9 +24,6 @@ use super::neighbours::{ConflictingHost, announce, find_conflicting_host, open_s
 use super::netlink::{self, Address, AssignedAddress, Link};
 use crate::blocking;
 use crate::error::GuardError;
-use crate::node::Node;
-use crate::settings::Settings;
-use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_mesh::client_source::allow_any_source;
 
 /// The first renewals all announce the address to the network, so that other machines update their ARP caches even if a
@@ -247,6 +242,7 @@ impl FloatingAddress {
 
     /// Adds the address with this lifetime, and announces it if that is due.
     fn renew(&self, seconds: u32) -> io::Result<()> {
+        // Unlike in `obstacle`, a lost carrier does not count if the interface has a regular address in the subnet.
         let is_usable =
             |state: &LinkState| state.has_own_address || (self.is_named && state.link.has_carrier);
         // An interface that is missing or still being set up is left to its network manager, without the floating
@@ -257,6 +253,7 @@ impl FloatingAddress {
         };
         let address = Address { interface: link.index, ip: self.ip, prefix_len: self.prefix_len };
         let adds_route = !has_own_address;
+        // This keeps the address from being a source or the primary address.
         address.add(seconds, adds_route)?;
         // Nobody would hear an announcement now. They start from the beginning when the carrier is back.
         if !link.has_carrier {
@@ -284,109 +281,6 @@ impl FloatingAddress {
         let all = netlink::addresses()?;
         let mut ours = all.iter().filter(|one| one.address.ip == self.ip && !one.is_permanent);
         ours.try_for_each(|one| one.address.remove())
-    }
-}
-
-/// Whether the application has or wants its address, according to the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum AddressDemand {
-    /// One of its machines has the address.
-    Held,
-    /// The application is stopped, so it does not want the address now.
-    Stopped,
-    /// It gets the address as soon as a guard is ready.
-    Wanted,
-}
-
-/// Whether an unrelated machine uses the floating address, as far as this guard knows.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum AddressConflict {
-    /// No such machine has answered.
-    #[default]
-    Free,
-    /// That machine answered at the last probe, while the application was stopped. The next check probes again.
-    TakenAtLastProbe(ConflictingHost),
-    /// That machine answered while the application was waiting to start. The guard does not probe again as long as it
-    /// waits. The address may belong to another cluster, in which nobody answers during a failover, and a probe
-    /// at that time would take it for free.
-    TakenWhileWaiting(ConflictingHost),
-}
-
-/// Derives the demand from the application's status, which is `None` if the cluster does not know it.
-fn demand(status: Option<&ApplicationStatus>, settings: &Settings) -> AddressDemand {
-    match status {
-        Some(status)
-            if status.node.is_some() && status.options.address == settings.options.address =>
-        {
-            AddressDemand::Held
-        }
-        Some(status) if status.state == ApplicationState::Stopped => AddressDemand::Stopped,
-        _ => AddressDemand::Wanted,
-    }
-}
-
-impl AddressConflict {
-    /// The next state, if that is known without asking the network. Otherwise it returns `None`.
-    fn without_asking(self, demand: AddressDemand) -> Option<Self> {
-        match (self, demand) {
-            (_, AddressDemand::Held) => Some(Self::Free),
-            (Self::TakenWhileWaiting(_), AddressDemand::Wanted) => {
-                cov_mark::hit!(refused_address_stays_refused);
-                Some(self)
-            }
-            _ => None,
-        }
-    }
-
-    /// Determines the next state. It reads the status before and after asking the network, because the application may
-    /// start on another machine meanwhile, which then answers for the address.
-    async fn next(
-        self,
-        address: &FloatingAddress,
-        settings: &Settings,
-        node: &dyn Node,
-    ) -> Result<Self, GuardError> {
-        // `node.other` asks the cluster for an application's status. If that fails, the state stays as it is.
-        let Ok(status_before) = node.other(&settings.name).await else { return Ok(self) };
-        if let Some(next) = self.without_asking(demand(status_before.as_ref(), settings)) {
-            return Ok(next);
-        }
-        let Some(rival) = address.find_lasting_conflict().await? else { return Ok(Self::Free) };
-        let Ok(status_after) = node.other(&settings.name).await else {
-            return Ok(Self::TakenAtLastProbe(rival));
-        };
-        // `grants` counts how often the application was started on any machine.
-        let grants_before = status_before.map_or(0, |status| status.grants);
-        let grants_after = status_after.as_ref().map_or(0, |status| status.grants);
-        let has_started = grants_after != grants_before;
-        Ok(match demand(status_after.as_ref(), settings) {
-            AddressDemand::Held => Self::Free,
-            _ if has_started => Self::Free,
-            AddressDemand::Stopped => Self::TakenAtLastProbe(rival),
-            AddressDemand::Wanted => Self::TakenWhileWaiting(rival),
-        })
-    }
-
-    /// Updates the state, and fails while this machine must not take the address.
-    pub async fn check(
-        &mut self,
-        address: &FloatingAddress,
-        settings: &Settings,
-        node: &dyn Node,
-    ) -> Result<(), GuardError> {
-        *self = self.next(address, settings, node).await?;
-        let (rival, advice) = match *self {
-            Self::Free => return Ok(()),
-            Self::TakenAtLastProbe(rival) => (rival, "free it, or choose another --address"),
-            Self::TakenWhileWaiting(rival) => (
-                rival,
-                "it will not take that by itself, so choose another --address, or free it and restart the guard",
-            ),
-        };
-        Err(GuardError::Obstacle(format!(
-            "the address {} is in use by the machine {rival}; {advice}",
-            address.ip()
-        )))
     }
 }
 
@@ -426,20 +320,5 @@ mod tests {
         ] {
             assert!(text.parse::<AddressSpec>().is_err(), "{text}");
         }
-    }
-
-    /// Otherwise a copy for tests takes the address of production while that moves.
-    #[test]
-    fn a_refused_address_is_not_asked_for_again_while_it_is_wanted() {
-        cov_mark::check!(refused_address_stays_refused);
-        let refused = AddressConflict::TakenWhileWaiting(ConflictingHost([1; 6]));
-        assert_eq!(refused.without_asking(AddressDemand::Wanted), Some(refused));
-        assert_eq!(refused.without_asking(AddressDemand::Stopped), None);
-        assert_eq!(refused.without_asking(AddressDemand::Held), Some(AddressConflict::Free));
-        assert_eq!(
-            AddressConflict::TakenAtLastProbe(ConflictingHost([1; 6]))
-                .without_asking(AddressDemand::Wanted),
-            None
-        );
     }
 }

@@ -5,11 +5,13 @@
 //! - [`Sources`] prepares the source addresses from which forwarded clients are connected to the application.
 //! - [`neighbours`] speaks ARP and neighbour discovery, and [`netlink`] makes the requests to the kernel.
 
+mod conflict;
 mod floating;
 mod neighbours;
 pub(crate) mod netlink;
 mod sources;
 
-pub use floating::{AddressConflict, AddressSpec, FloatingAddress, address_bits};
+pub use conflict::AddressConflict;
+pub use floating::{AddressSpec, FloatingAddress, address_bits};
 pub use netlink::{add_to_loopback, raise_loopback};
 pub use sources::Sources;

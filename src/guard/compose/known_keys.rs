@@ -1,9 +1,9 @@
 //! Refuses a Compose project that has keys whose effects litefs-py does not know.
 //!
-//! The *guard* that supervises a project has to be able to kill all of it, so that it never runs on two machines, and
-//! has to keep a test clone away from its original. A key of a later Compose may start containers that the guard does
-//! not kill, or give a clone a way out. The known keys are from `schema/compose-spec.json` of compose-go in December
-//! 2026.
+//! The *guard* that supervises a project has to be able to kill all of it, so that it never runs on two machines. It
+//! also runs *clones*, copies for tests, without the original's network and files. A key of a later Compose may start
+//! containers that the guard does not kill, or give a clone access to those. The known keys are from
+//! `schema/compose-spec.json` of compose-go in December 2026.
 
 use serde_json::Value;
 
@@ -62,36 +62,58 @@ const KEYS: [(&str, &str); 20] = [
 
 const VOLUME_TYPES: [&str; 4] = ["bind", "image", "tmpfs", "volume"];
 
-/// The values that a path of [`KEYS`] matches, each with its actual path followed by a dot, such as `services.web.`.
-fn values_at<'a>(top: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
-    path.split_terminator('.').fold(vec![(String::new(), top)], |found, step| {
-        let children = found.into_iter().flat_map(|(above, value)| {
-            let named = value.as_object().into_iter().flatten().map(|(key, it)| (key.clone(), it));
-            let listed = value.as_array().into_iter().flatten().enumerate();
-            let all = named.chain(listed.map(|(position, it)| (position.to_string(), it)));
-            all.filter(move |(key, _)| step == "*" || key == step)
-                .map(move |(key, it)| (format!("{above}{key}."), it))
-        });
-        children.collect()
-    })
+/// The entries of a mapping or a list, each with its name or position.
+fn children(value: &Value) -> Vec<(String, &Value)> {
+    match value {
+        Value::Object(mapping) => mapping.iter().map(|(key, child)| (key.clone(), child)).collect(),
+        Value::Array(list) => {
+            list.iter().enumerate().map(|(position, child)| (position.to_string(), child)).collect()
+        }
+        _ => Vec::new(),
+    }
 }
 
-/// The path of the first unknown key or type of volume. Extensions (`x-`) and keys without a value do not count.
+/// The values that a path of [`KEYS`] matches, each with its actual path followed by a dot, such as `services.web.`.
+fn values_at<'a>(top: &'a Value, path: &str) -> Vec<(String, &'a Value)> {
+    let mut matches = vec![(String::new(), top)];
+    for step in path.split_terminator('.') {
+        for (prefix, value) in std::mem::take(&mut matches) {
+            for (key, child) in children(value) {
+                if step == "*" || key == step {
+                    matches.push((format!("{prefix}{key}."), child));
+                }
+            }
+        }
+    }
+    matches
+}
+
+/// The path of the first unknown key or type of volume.
 fn first_unknown(config: &Value) -> Option<String> {
-    let key = KEYS.iter().find_map(|(path, known)| {
-        values_at(config, path).into_iter().find_map(|(above, mapping)| {
-            let is_unknown = |(key, value): &(&String, &Value)| {
-                !value.is_null() && !key.starts_with("x-") && known.split(' ').all(|it| it != *key)
-            };
-            mapping.as_object()?.iter().find(is_unknown).map(|(key, _)| above + key)
-        })
-    });
-    key.or_else(|| {
-        let types = values_at(config, "services.*.volumes.*.type");
-        let (path, kind) =
-            types.iter().find(|(_, it)| VOLUME_TYPES.iter().all(|known| *it != known))?;
-        Some(format!("{}: {kind}", path.trim_end_matches('.')))
-    })
+    unknown_key(config).or_else(|| unknown_volume_type(config))
+}
+
+/// Extensions (`x-`) and keys without a value do not count.
+fn unknown_key(config: &Value) -> Option<String> {
+    for (path, known_keys) in KEYS {
+        let is_known =
+            |key: &str| key.starts_with("x-") || known_keys.split(' ').any(|known| known == key);
+        for (prefix, mapping) in values_at(config, path) {
+            for (key, value) in mapping.as_object().into_iter().flatten() {
+                if !value.is_null() && !is_known(key) {
+                    return Some(prefix + key);
+                }
+            }
+        }
+    }
+    None
+}
+
+fn unknown_volume_type(config: &Value) -> Option<String> {
+    let types = values_at(config, "services.*.volumes.*.type");
+    let (path, kind) =
+        types.iter().find(|(_, kind)| VOLUME_TYPES.iter().all(|known| *kind != known))?;
+    Some(format!("{}: {kind}", path.trim_end_matches('.')))
 }
 
 impl Config {

@@ -28,6 +28,7 @@ use crate::tree::{join, walk};
 use litefs_py_base::procfs::parse_mounts;
 
 /// A container is taken to be starting for this long.
+// RENAME START_TIME -> STARTUP_DURATION
 pub const START_TIME: Duration = Duration::from_secs(8);
 
 /// The writable layer of one container. It can still be read when the container has stopped.
@@ -104,6 +105,7 @@ impl ChangedFile {
 
     /// Whether the file is neither disposable nor below a `decided` path. The user then has to decide about it, unless
     /// it is written at each start.
+    // RENAME matters -> needs_decision
     pub fn matters(&self, decided: &[PathBuf]) -> bool {
         !decided.iter().any(|it| self.path.starts_with(it)) && self.disposable_path().is_none()
     }
@@ -187,17 +189,17 @@ impl Layer {
         ready: Option<SystemTime>,
     ) -> bool {
         let Container { created, state, .. } = &self.container;
-        // The start begins where the previous run has ended. `finished_at` is that time only while the container runs.
-        // Once it has stopped, it is the end of the last run, so the start of that run is taken.
+        // The window opens at the end of the previous run, which is `finished_at` while the container runs. A stopped
+        // container no longer has that time, so `started_at` stands in for it.
         let has_stopped = state.finished_at.0 > state.started_at.0;
-        let start_began = if has_stopped { state.started_at.0 } else { state.finished_at.0 };
-        let begin = created.0.max(start_began);
+        let previous_run_end = if has_stopped { state.started_at.0 } else { state.finished_at.0 };
+        let begin = created.0.max(previous_run_end);
         let end = state.started_at.0.max(ready.unwrap_or(SystemTime::UNIX_EPOCH)) + START_TIME;
         !file.is_irreplaceable()
             && file.written_at(created.0).is_some_and(|time| (begin..=end).contains(&time))
     }
 
-    /// Like [`Self::is_of_last_start`], for the start right after the container's creation.
+    /// Like [`Self::is_reproducible_from_last_start`], for the start right after the container's creation.
     pub fn is_reproducible_from_first_start(&self, file: &ChangedFile) -> bool {
         let created = self.container.created.0;
         !file.is_irreplaceable()

@@ -17,6 +17,7 @@
 
 mod condition;
 pub mod config;
+mod container_condition;
 mod containers;
 mod docker;
 pub mod frozen;

@@ -40,6 +40,31 @@ fn profiles_for(
     (profiles, left_out)
 }
 
+/// Takes the name and the files from the labels of a `container`. `expanded` is `given` with Compose's default files.
+fn with_labels_of(container: &Container, given: &Invocation, expanded: &Invocation) -> Invocation {
+    // This leaves out the files that are gone, and the override file that litefs-py generates.
+    let files_in_label = |label| -> Vec<_> {
+        container
+            .listed_paths(label)
+            .filter(|file| file.is_file() && !is_generated(file))
+            .map(Path::to_owned)
+            .collect()
+    };
+    let mut completed =
+        Invocation { name: Some(container.label("project").to_owned()), ..given.clone() };
+    // A label is used only if the user has given no list, and if it differs from what Compose loads by itself.
+    let files = files_in_label("project.config_files");
+    let has_only_main_file = given.files.len() == 1;
+    if has_only_main_file && files.iter().any(|file| !expanded.files.contains(file)) {
+        completed.files = files;
+    }
+    let env_files = files_in_label("project.environment_file");
+    if given.env_files.is_empty() && env_files != [expanded.directory().join(".env")] {
+        completed.env_files = env_files;
+    }
+    completed
+}
+
 impl ProjectContainers {
     /// Completes the options of `docker compose` that the user has `given` by the files, profiles and name with which
     /// the project was really started. Compose notes the files and the name in the labels `com.docker.compose.*` of the
@@ -76,25 +101,7 @@ impl ProjectContainers {
 
         // The name and the files come from the newest container, which Docker lists first.
         let Some(newest) = containers.first() else { return Ok(given.clone()) };
-        // This leaves out the files that are gone, and an override file that a guard has generated.
-        let files_in_label = |label| -> Vec<_> {
-            newest
-                .listed_paths(label)
-                .filter(|file| file.is_file() && !is_generated(file))
-                .map(Path::to_owned)
-                .collect()
-        };
-        let mut completed =
-            Invocation { name: Some(newest.label("project").to_owned()), ..given.clone() };
-        // A label is used only if the user has given no list, and if it differs from what Compose loads by itself.
-        let files = files_in_label("project.config_files");
-        if given.files.len() == 1 && files.iter().any(|file| !expanded.files.contains(file)) {
-            completed.files = files;
-        }
-        let env_files = files_in_label("project.environment_file");
-        if given.env_files.is_empty() && env_files != [expanded.directory().join(".env")] {
-            completed.env_files = env_files;
-        }
+        let mut completed = with_labels_of(newest, given, &expanded);
 
         // The profiles are guessed from the configuration with all profiles on. Reading that fails if an unused profile
         // is not valid, and the given profiles stay then.

@@ -60,10 +60,10 @@ impl Project {
         sealed_tree: &SealedTree,
     ) {
         // Returns the sealed replacement of a path. It returns `None` within the clone's own project directory, whose paths
-        // stay as they are. `source_for` resolves symbolic links, so both paths are compared after it.
-        let project_directory = sealed_tree.source_for(model.directory());
+        // stay as they are. `sealed_path_of` resolves symbolic links, so both paths are compared after it.
+        let project_directory = sealed_tree.sealed_path_of(model.directory());
         let sealed_path = |path: PathBuf| {
-            let sealed = sealed_tree.source_for(&path);
+            let sealed = sealed_tree.sealed_path_of(&path);
             if sealed.starts_with(&project_directory) { None } else { Some(sealed) }
         };
         for (name, entry) in model.config.mounts() {

@@ -15,8 +15,7 @@
 //! | An anonymous volume | moves |
 //!
 //! [`Layout::plan`] fails while any volume is *undecided*, and lists those for the user. Each moved volume becomes a
-//! [`Place`], a directory inside the application's directory on the mount. Other writable single files move if the
-//! caller has first added them to the choices, with [`choose_written_files`](super::choose_written_files).
+//! [`Place`], a directory inside the application's directory on the mount.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -153,7 +152,8 @@ impl Planner<'_> {
         self.layout.moved.push(Moved { service: service.to_owned(), entry, place, origin });
     }
 
-    /// Notes that a volume stays on each machine. `source` is its path or its name.
+    /// Notes that a volume stays on each machine. `source` is its path or its name. If the user has asked for that, its
+    /// path in the container is noted too.
     fn keep_local(&mut self, entry: &Volume, source: PathBuf) {
         if self.choices.is_local(&source) {
             self.layout.local_targets.push(entry.target.path());
@@ -163,6 +163,7 @@ impl Planner<'_> {
 
     /// Decides about a bind mount of `source`. `may_hold_data` says that it is writable, and is not `--local`.
     fn decide_bind(&self, source: &Path, may_hold_data: bool) -> Result<Decision, GuardError> {
+        // A database may move together with its directory, but not alone, because its journal would stay behind.
         if source.ancestors().skip(1).any(|above| self.replicated_binds.contains(above)) {
             return Ok(Decision::Move);
         }
@@ -311,19 +312,24 @@ impl Planner<'_> {
     /// absolute path of `--local` is exempt, because it may be one inside a container.
     fn check_choices(&self) -> Result<(), GuardError> {
         let is_used = |choice: &&PathBuf| {
+            // A named volume is recognised by its directory on the mount.
             let volume = Path::new("volumes").join(choice);
             self.layout.moved.iter().any(|one| match &one.origin {
                 Origin::Directory(source) => source.starts_with(choice),
                 _ => one.place.path_on_mount == volume,
             })
         };
-        let is_unknown = |name: &&PathBuf| name.is_relative() && !self.layout.local.contains(*name);
-        let mut unused = self.choices.replicate.iter().filter(|choice| !is_used(choice));
-        let unknown = self.choices.local.iter().find(is_unknown);
-        let Some(unused) = unused.next().or(unknown) else { return Ok(()) };
+        let mut replicate = self.choices.replicate.iter();
+        let unmatched_replicate = replicate.find(|choice| !is_used(choice));
+        let unmatched_local = self
+            .choices
+            .local
+            .iter()
+            .find(|name| name.is_relative() && !self.layout.local.contains(*name));
+        let Some(unmatched) = unmatched_replicate.or(unmatched_local) else { return Ok(()) };
         Err(GuardError::Input(format!(
             "no service has the volume {}, and no container here has files there; write a directory with a slash, as in ./data",
-            unused.display()
+            unmatched.display()
         )))
     }
 }

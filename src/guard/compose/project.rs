@@ -87,7 +87,7 @@ pub struct Project {
 
 impl Project {
     /// Reads and checks the project, and builds its override. It changes nothing on the machine. Also returns the
-    /// project's configuration, and what becomes of each of its volumes.
+    /// project's parsed configuration (the [`Model`]), and the [`Layout`], which says which volumes are replicated.
     pub async fn resolve(
         settings: &Settings,
         invocation: &Invocation,
@@ -141,11 +141,11 @@ impl Project {
 
         // So far, the override has only the moved volumes. Complete it.
         project.add_permit_and_cgroup(&model, settings);
-        // Only a test clone (`litefs-py app clone`) has a sealed tree.
+        // A test clone (`litefs-py app clone`) gets its bind mounts from a read-only view of the machine, the sealed tree.
         if let Some(sealed_tree) = SealedTree::from_settings(settings) {
             project.isolate_clone(&model, &layout, &sealed_tree);
         }
-        // Note in the layout where this machine has each volume without litefs-py.
+        // Note in the layout the path that Docker would normally use for each volume.
         project.find_usual_paths(&mut layout, settings).await?;
         Ok((project, model, layout))
     }
@@ -196,8 +196,7 @@ impl Project {
         format!("com.docker.compose.project={}", self.name)
     }
 
-    /// The Compose files beside which the override is linked: the first one that the guard runs, and then the user's
-    /// own if the guard runs a stored copy.
+    /// The first Compose file that the guard runs, and then the user's own if the guard runs a stored copy.
     pub(super) fn main_files(&self) -> impl Iterator<Item = &PathBuf> {
         self.files.first().into_iter().chain(&self.user_file)
     }
@@ -228,7 +227,7 @@ impl Project {
     }
 
     /// Whether the guard has created this container, and not the user. Compose labels a container with the files that
-    /// it was created from, so the first of those is compared.
+    /// it was created from, so the first of those is compared. A container of the user may have the override too.
     pub(super) fn is_created_by_guard(&self, container: &Container) -> bool {
         container.listed_paths("project.config_files").next()
             == self.files.first().map(PathBuf::as_path)
@@ -284,7 +283,7 @@ impl Project {
     }
 
     /// Removes the stopped containers whose network `docker network prune` has taken, so that Compose makes both anew.
-    pub async fn remove_stranded(&self) -> Result<(), GuardError> {
+    pub async fn remove_containers_without_network(&self) -> Result<(), GuardError> {
         let ProjectContainers(all) = self.all_containers().await?;
         for container in all.iter().filter(|one| one.is_guarded() && !one.is_running()) {
             if container.has_removed_network(&self.docker).await? {

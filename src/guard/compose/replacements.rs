@@ -53,14 +53,8 @@ enum Finding {
     Refused(String),
 }
 
-impl Finding {
-    fn adopt(containers: Vec<Container>) -> Self {
-        Self::ToAdopt(containers.into_iter().map(|container| container.id).collect())
-    }
-}
-
 /// The containers that have another image than the one that is `pinned` for their service, or that the guard has not
-/// created. These may be guarded all the same, because the user's own `docker compose up` loads the override too.
+/// created. These may have the override all the same, because the user's own `docker compose up` loads it too.
 async fn find_replacements(
     project: &Project,
     pinned: &Images,
@@ -77,8 +71,9 @@ async fn find_replacements(
     Ok(replacements)
 }
 
-/// Finds the containers that somebody has replaced, and decides whether they are adopted or refused.
-async fn judge_replacements(
+/// Finds the containers that somebody has replaced, and decides whether they are adopted or refused. It records newer
+/// images, and deletes the containers of older ones.
+async fn handle_replacements(
     project: &Project,
     settings: &Arc<Settings>,
 ) -> Result<Finding, GuardError> {
@@ -103,8 +98,8 @@ async fn judge_replacements(
 
 /// Decides for a project that runs on every machine.
 fn refuse_running(replacements: &[Container]) -> Finding {
-    // Only a running container is refused. A service of `--once` may run on one machine only. On the others, Compose
-    // can create its container but not start it, which does no harm.
+    // Only a running container is refused. The user may have limited a service to one machine (`--once`). On the others,
+    // Compose can create its container but not start it, which does no harm.
     let Some(running) = replacements.iter().find(|container| container.is_running()) else {
         return Finding::Nothing;
     };
@@ -125,7 +120,13 @@ fn judge_same_images(mut replacements: Vec<Container>) -> Finding {
         ));
     }
     replacements.retain(Container::is_guarded);
-    Finding::adopt(replacements)
+    to_adopt(replacements)
+}
+fn to_adopt(containers: Vec<Container>) -> Finding {
+    if containers.is_empty() {
+        return Finding::Nothing;
+    }
+    Finding::ToAdopt(containers.into_iter().map(|container| container.id).collect())
 }
 
 /// Records `other_images` as the last ones that have run on the data, in a file of the replicated directory, and adopts
@@ -152,7 +153,7 @@ async fn record_or_refuse_images(
             "somebody has tried to start an older image of {service}"
         )));
     }
-    Ok(Finding::adopt(replacements))
+    Ok(to_adopt(replacements))
 }
 
 /// Starts `litefs-py app update` in a transient service, to store the running containers as the new definition.
@@ -184,7 +185,7 @@ pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
     loop {
         let since_ms = unix_ms();
         let began = Instant::now();
-        let to_adopt = match judge_replacements(project, settings).await {
+        let to_adopt = match handle_replacements(project, settings).await {
             Ok(Finding::Refused(why)) => return why,
             Ok(Finding::Nothing) => BTreeSet::new(),
             Ok(Finding::ToAdopt(ids)) => ids,
@@ -198,21 +199,24 @@ pub async fn watch(project: &Project, settings: &Arc<Settings>) -> String {
         // Compose creates a new container before it stops the old one, so the next round records the new image
         // before that container starts.
         let next_event = project.docker.has_event(&filters, since_ms, None);
-        if to_adopt.is_subset(&adopted) {
-            // There is nothing new to adopt.
-            if !next_event.await {
-                sleep_until(began + RETRY_DELAY).await;
-            }
-        } else if let Ok(has_event) = timeout_at(began + QUIET_TIME, next_event).await {
-            if !has_event {
-                sleep_until(began + RETRY_DELAY).await;
-            }
+        // With something new to adopt, the wait ends after `QUIET_TIME`.
+        let waited = if to_adopt.is_subset(&adopted) {
+            Ok(next_event.await)
         } else {
-            // No further event has come, so Compose has finished.
-            tracing::info!("somebody has replaced containers, so the definition is updated");
-            match start_update(settings).await {
-                Ok(()) => adopted = to_adopt,
-                Err(error) => tracing::warn!("cannot start litefs-py app update: {error}"),
+            timeout_at(began + QUIET_TIME, next_event).await
+        };
+        match waited {
+            Ok(is_docker_reachable) => {
+                if !is_docker_reachable {
+                    sleep_until(began + RETRY_DELAY).await;
+                }
+            }
+            Err(_compose_has_finished) => {
+                tracing::info!("somebody has replaced containers, so the definition is updated");
+                match start_update(settings).await {
+                    Ok(()) => adopted = to_adopt,
+                    Err(error) => tracing::warn!("cannot start litefs-py app update: {error}"),
+                }
             }
         }
     }

@@ -4,9 +4,8 @@
 //! a *guard* process supervises, and whose volumes are on the replicated mount. The successors have to behave as the
 //! originals did. [`ProjectContainers`] serves these steps:
 //!
-//! 1. [`invocation`](ProjectContainers::invocation) finds the options of `docker compose` with which the user has
-//!    started the project. From those, the caller reads the [`Model`] (the parsed configuration), and plans the
-//!    [`Layout`] (which volumes move to the mount).
+//! 1. [`ProjectContainers::find`] lists the originals. The caller also reads the [`Model`] (the parsed configuration),
+//!    and plans the [`Layout`] (which volumes move to the mount).
 //! 2. [`ProjectContainers::check_matches_files`] makes sure that the files still describe what runs.
 //! 3. [`override_file`](ProjectContainers::override_file) writes down what the originals have beyond the files, in case
 //!    they have to be created again.
@@ -73,9 +72,13 @@ fn first_difference_from_files(
     service: &Service,
     image: &Image,
 ) -> Option<String> {
-    let actual = &container.config;
+    differing_variable(container, service, image)
+        .or_else(|| differing_command_user_or_label(container, service))
+        .or_else(|| differing_port(container, service))
+}
 
-    // The variables should be the image's defaults, overridden by the service's. One without a value is unset.
+/// The variables should be the image's defaults, overridden by the service's. One without a value is unset.
+fn differing_variable(container: &Container, service: &Service, image: &Image) -> Option<String> {
     let defaults = image.config.clone().unwrap_or_default();
     let mut wanted_variables: BTreeMap<_, _> =
         defaults.variables().into_iter().map(|(name, value)| (name, value.to_owned())).collect();
@@ -85,7 +88,7 @@ fn first_difference_from_files(
             None => wanted_variables.remove(name.as_str()),
         };
     }
-    let actual_variables = actual.variables();
+    let actual_variables = container.config.variables();
     // Docker adds the proxy settings of its client, and gives each container a PATH. Compose adds `DOCKER_CONFIG`.
     let is_added_by_docker = |name: &str| {
         name.to_lowercase().ends_with("_proxy")
@@ -97,11 +100,12 @@ fn first_difference_from_files(
         None => is_added_by_docker(name),
     };
     let mut all_names = wanted_variables.keys().chain(actual_variables.keys());
-    if let Some(name) = all_names.find(|name| !is_as_wanted(name)) {
-        return Some(format!("the variable {name}"));
-    }
+    all_names.find(|name| !is_as_wanted(name)).map(|name| format!("the variable {name}"))
+}
 
-    // The command, the user and the labels are compared only as far as the service sets them.
+/// These are compared only as far as the service sets them.
+fn differing_command_user_or_label(container: &Container, service: &Service) -> Option<String> {
+    let actual = &container.config;
     let words_differ = |wanted: Option<&Vec<Text>>, actual: Option<&Vec<String>>| {
         wanted.is_some_and(|words| {
             !words.is_empty()
@@ -117,13 +121,13 @@ fn first_difference_from_files(
         return Some("the user".to_owned());
     }
     let actual_label = |name: &String| actual.labels.as_ref().and_then(|labels| labels.get(name));
-    if let Some((name, _)) =
-        service.labels.iter().find(|(name, value)| actual_label(name) != Some(&value.plain()))
-    {
-        return Some(format!("the label {name}"));
-    }
+    let (name, _) =
+        service.labels.iter().find(|(name, value)| actual_label(name) != Some(&value.plain()))?;
+    Some(format!("the label {name}"))
+}
 
-    // The published ports have to be the same, except those that Docker chooses (an empty number or 0).
+/// The published ports have to be the same, except those that Docker chooses (an empty number or 0).
+fn differing_port(container: &Container, service: &Service) -> Option<String> {
     let bindings =
         container.host_config.port_bindings.iter().flat_map(BTreeMap::values).flatten().flatten();
     let actual_ports: BTreeSet<u16> = bindings
@@ -191,7 +195,7 @@ impl ProjectContainers {
                     (Origin::Volume(volume), Some(mount)) => mount.name.as_ref() != Some(volume),
                     _ => false,
                 };
-            // The volumes of a guard's own container are not compared, because they are on the mount already.
+            // In an update, a container may be a guard's already. Its volumes are on the mount, and are not compared.
             let mut to_replicate = layout
                 .moved
                 .iter()

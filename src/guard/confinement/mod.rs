@@ -98,7 +98,7 @@ pub fn directory_to_choose(file: &Path) -> &Path {
     file.parent().filter(|parent| !is_system_directory(parent)).unwrap_or(file)
 }
 
-/// The message about the last refused write of one run of the application, with its time. Clones of this share it.
+/// The message about the last refused write of one run of the application, with its time. All clones share one value.
 #[derive(Clone, Default)]
 pub struct LastRefusal(watch::Sender<Option<(String, Instant)>>);
 
@@ -129,7 +129,7 @@ impl LastRefusal {
     }
 
     /// Calls `on_refusal` after each refusal, for ever.
-    pub async fn follow(&self, mut on_refusal: impl FnMut()) -> std::convert::Infallible {
+    pub async fn on_each(&self, mut on_refusal: impl FnMut()) -> std::convert::Infallible {
         let mut refusals = self.0.subscribe();
         loop {
             // The sender lives as long as `self`.
@@ -142,7 +142,7 @@ impl LastRefusal {
 /// Whether an application is confined, and to which paths.
 #[derive(Debug, Clone, Default)]
 pub enum Confinement {
-    /// It is a Compose project, or the user has given `--local /`.
+    /// The user has given `--local /`. A Compose project gets this value too, without a call of the functions below.
     #[default]
     Unwanted,
     /// It is a command, and the kernel cannot confine it.
@@ -166,9 +166,9 @@ impl Confinement {
             // A command has no service name.
             _ => "",
         };
-        // When `litefs-py app add` took a service over, it may have found writable directories without any of its files.
-        // Those stay writable, and the guard warns if data appears there.
-        let empty_at_add =
+        // When `litefs-py app add` took a service over, it may have found directories that the service could write, but
+        // that were empty. Those stay writable, and the guard watches them and warns if data appears there.
+        let watched_directories =
             settings.mode.adopted().into_iter().flat_map(|observed| observed.watched.clone());
         Self::To(Writable {
             replicated: bind_targets.chain([settings.data()]).collect(),
@@ -177,7 +177,7 @@ impl Confinement {
                 .chain([settings.mount.clone()])
                 .chain(user.and_then(User::cache))
                 .chain(mail::directories_for(service_name))
-                .chain(empty_at_add)
+                .chain(watched_directories)
                 .collect(),
         })
     }
@@ -209,7 +209,7 @@ impl Confinement {
         Some(Self::unreported_refusals_note(&why))
     }
 
-    /// The note that litefs-py cannot name the paths of refused writes, for the reason `why`.
+    /// The note that litefs-py cannot name the paths of refused writes, for the reason `why`. "Its" is the application's.
     pub(crate) fn unreported_refusals_note(why: &std::io::Error) -> String {
         format!("only its own errors will name a write that is refused, because {why}")
     }

@@ -67,7 +67,7 @@ pub struct ConditionQuery {
     pub started_ms: u64,
     /// The services of `--once` have been started here, and have to be checked too. Those run on a single machine, while
     /// the rest of the application runs on all.
-    pub runs_once_services: bool,
+    pub runs_active_only_services: bool,
 }
 
 /// Where an instance is in its life.

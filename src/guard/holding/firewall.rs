@@ -4,33 +4,31 @@
 //! its first health check). A failed release can then be rolled back without losing a client's writes. The guard also
 //! uses it before a planned stop.
 //!
-//! 1. [`Firewall::install`] drops new connections to the application. During a trial, it can also drop the *answers* to
-//!    the application's own connections (see [`Hold`]).
+//! 1. [`Firewall::install`] drops new connections to the application. During a trial, it can also block the *outbound*
+//!    ones that the application opens itself (see [`BlockedTraffic`]).
 //! 2. The guard and the application's own programs may still connect. The [`Rules`] recognise them by their control
 //!    groups and their containers' addresses. Those appear only as the application starts, so the guard keeps calling
 //!    [`Firewall::update_rules`]. [`WaitingStarts`] delays each start of a systemd service until the rules include it.
 //! 3. [`Firewall::uninstall`] opens the ports again.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::control_groups::{ControlGroup, OwnGroup};
 use super::networks::Addresses;
 use super::rules::{ANSWERS_CHAIN, Families, Rules, removal_script, table_name};
+use super::waiting_starts::WaitingStarts;
 use crate::address::netlink::last_interface;
 use crate::blocking;
 use crate::observation::{Port, Protocol};
 use crate::payload::Payload;
 use crate::settings::Settings;
-use crate::systemd::{PERMITS, Units};
+use crate::systemd::Units;
 use crate::tool;
 
 /// A connection on localhost is made at once, unless a rule drops its first packet.
@@ -49,12 +47,12 @@ pub fn obstacle() -> Option<&'static str> {
 
 /// Which traffic the firewall holds back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hold {
+pub enum BlockedTraffic {
     /// New connections to the application.
-    Clients,
-    /// Also the answers to the connections that the application opens itself. Those can bring it work without any client,
-    /// for example from a tunnel or a queue.
-    ClientsAndAnswers,
+    Inbound,
+    /// Also the connections that the application opens itself, whose replies are dropped. Those can bring it work without
+    /// any client, for example from a tunnel or a queue.
+    InboundAndOutbound,
 }
 
 /// Runs a script of `nft`. This call blocks.
@@ -113,8 +111,8 @@ pub struct Firewall {
     /// The address families in which the kernel has a table of this firewall. The thread that runs `nft` holds this lock,
     /// because it goes on when its async caller is cancelled, and the next call has to wait for it.
     installed_families: Arc<Mutex<Families>>,
-    hold: Hold,
-    /// It is `None` unless the application is a systemd service, and `hold` includes the answers.
+    blocked: BlockedTraffic,
+    /// It is `None` unless the application is a systemd service, and outbound connections are blocked.
     waiting_starts: Option<WaitingStarts>,
 }
 
@@ -130,10 +128,10 @@ async fn fixed_rules(
     if payload.project().is_some() {
         // Docker's proxy may still reach the containers.
         let docker = blocking::run(|| Ok(ControlGroup::for_docker())).await?;
-        rules.docker = Some(docker.ok_or(io::Error::other("Docker has no control group"))?);
-        // A later interface may be a network that Docker makes for the project.
+        rules.docker_cgroup = Some(docker.ok_or(io::Error::other("Docker has no control group"))?);
+        // An interface with a higher index than any present one may be a network that Docker makes for the project.
         rules.last_interface = last_interface()?;
-        // `litefs-py app add` has observed on which ports the containers listen.
+        // UDP has no opening packet to drop, so the rules need the port numbers, which `litefs-py app add` has observed.
         let observation = payload.mode.observation();
         let observed_ports =
             observation.into_iter().flat_map(|observed| observed.ports.values().flatten());
@@ -152,7 +150,7 @@ impl Firewall {
         settings: &Settings,
         payload: &Arc<Payload>,
         ports: BTreeSet<Port>,
-        hold: Hold,
+        blocked: BlockedTraffic,
     ) -> io::Result<Self> {
         if let Some(why) = obstacle() {
             return Err(io::Error::other(why));
@@ -162,15 +160,14 @@ impl Firewall {
         // Unless the guard is a service, this moves it into a new control group, which the rules can then name.
         let own_group = blocking::run(OwnGroup::enter).await?;
 
-        // One more port is closed for a self-test: the guard has to be able to connect to it. In a container, a kernel
-        // before 6.12 does not recognise the control groups, and would keep the guard's health check out too.
+        // One more port is closed for `self_test`. It stays in the rules until the firewall is removed.
         let test_listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let test_address = test_listener.local_addr()?;
         rules.closed_ports.insert(Port::new(test_address.ip(), test_address.port(), Protocol::Tcp));
 
-        // Load the rules, and make the self-test.
         let (application, payload) = (settings.name.clone(), Arc::clone(payload));
-        let delays_starts = hold == Hold::ClientsAndAnswers && payload.units().is_some();
+        let delays_starts =
+            blocked == BlockedTraffic::InboundAndOutbound && payload.units().is_some();
         let waiting_starts =
             delays_starts.then(|| WaitingStarts::listen(&application)).transpose()?;
         let installed_families = Arc::default();
@@ -180,23 +177,30 @@ impl Firewall {
             own_group,
             rules,
             installed_families,
-            hold,
+            blocked,
             waiting_starts,
         };
         let rules = firewall.wanted_rules().await?;
         firewall.load(rules).await?;
+        firewall.self_test(test_address).await?;
+        Ok(firewall)
+    }
+
+    /// Removes the firewall and fails unless the guard can connect to this closed port. In a container, a kernel before
+    /// 6.12 does not recognise the control groups, and would keep the guard's health check out too.
+    async fn self_test(&self, test_address: std::net::SocketAddr) -> io::Result<()> {
         let connect = move || TcpStream::connect_timeout(&test_address, SELF_TEST_TIMEOUT);
         if blocking::run(connect).await.is_err() {
-            firewall.uninstall().await;
+            self.uninstall().await;
             return Err(io::Error::other("the firewall does not recognise the guard"));
         }
-        Ok(firewall)
+        Ok(())
     }
 
     /// The rules for the control groups and the containers that the application has now.
     async fn wanted_rules(&self) -> io::Result<Rules> {
         let mut rules = self.rules.clone();
-        rules.blocks_outbound = self.hold == Hold::ClientsAndAnswers;
+        rules.blocks_outbound = self.blocked == BlockedTraffic::InboundAndOutbound;
         if let Some((project, (model, _))) = self.payload.planned_project() {
             rules.containers = Addresses::for_project(project, &model.config).await?;
             // A network that is shared with other projects needs a second table, of the family `bridge`. The flag is never
@@ -212,8 +216,8 @@ impl Firewall {
             names.extend(payload.project().map(|project| project.cgroup.parent.clone()));
             Ok(names.iter().filter_map(|name| ControlGroup::named(name)).collect())
         };
-        rules.groups = blocking::run(find_groups).await?;
-        rules.groups.push(self.own_group.group.clone());
+        rules.admitted_cgroups = blocking::run(find_groups).await?;
+        rules.admitted_cgroups.push(self.own_group.group.clone());
         Ok(rules)
     }
 
@@ -260,16 +264,16 @@ impl Firewall {
         }
     }
 
-    /// Lets the answers to the application's own connections pass from now on.
+    /// Lets the application's outbound connections pass from now on.
     pub async fn allow_outbound(&mut self) {
-        self.hold = Hold::Clients;
+        self.blocked = BlockedTraffic::Inbound;
         self.waiting_starts = None;
         self.update_rules().await;
     }
 
-    /// Whether an answer to one of the application's own connections has been dropped since the last change of the
-    /// rules. Fails if somebody has removed the tables, as a reload of the machine's own firewall does.
-    pub async fn has_dropped_answer(&self) -> io::Result<bool> {
+    /// Whether an outbound connection of the application has been blocked since the last change of the rules. Fails if
+    /// somebody has removed the tables, as a reload of the machine's own firewall does.
+    pub async fn has_blocked_outbound(&self) -> io::Result<bool> {
         let table = table_name(&self.application);
         let mut listing = String::new();
         let families = *self.lock_families().await;
@@ -282,72 +286,15 @@ impl Firewall {
         Ok(has_counted(&listing))
     }
 
+    /// Fails if somebody has removed the tables.
+    pub async fn check_tables_exist(&self) -> io::Result<()> {
+        self.has_blocked_outbound().await.map(drop)
+    }
+
     /// Removes the tables, which opens the ports.
     pub async fn uninstall(&self) {
         let (application, families) = (self.application.clone(), self.lock_families().await);
         // `remove_tables` logs its own failure.
         let _ = tokio::task::spawn_blocking(move || remove_tables(&application, *families)).await;
-    }
-}
-
-/// The socket at which a service waits for the firewall. It is in [`PERMITS`], the directory of the files that allow
-/// units to start, because even a service with `RootDirectory=` can see that one.
-fn socket_of(application: &str) -> PathBuf {
-    Path::new(PERMITS).join(format!("{application}.trial"))
-}
-
-/// Waits until the firewall knows the control group of the calling service. It is called from the unit's
-/// `ExecCondition`, and returns at once unless the application is on trial here. This call blocks.
-pub fn await_firewall(application: &str) -> io::Result<()> {
-    // The guard sends nothing. It closes the connection when the service may start.
-    let connected = std::os::unix::net::UnixStream::connect(socket_of(application));
-    let Err(error) = connected.and_then(|mut guard| guard.read_to_end(&mut Vec::new())) else {
-        return Ok(());
-    };
-    match error.kind() {
-        // No guard is listening, or the guard has just closed its socket.
-        ErrorKind::NotFound | ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset => Ok(()),
-        _ => Err(error),
-    }
-}
-
-/// The starts of services that wait until the firewall knows their control groups.
-///
-/// systemd makes that group anew for each start, and a rule can only name one that exists. The unit's `ExecCondition`
-/// already runs in it, and connects to this socket. Closing the connection lets the service go on, so all starts go on
-/// when this is dropped.
-pub struct WaitingStarts {
-    path: PathBuf,
-    listener: UnixListener,
-    waiting: Vec<UnixStream>,
-}
-
-impl WaitingStarts {
-    pub fn listen(application: &str) -> io::Result<Self> {
-        let path = socket_of(application);
-        // A killed guard may have left one.
-        let _ = fs::remove_file(&path);
-        Ok(Self { listener: UnixListener::bind(&path)?, path, waiting: Vec::new() })
-    }
-
-    /// Accepts the connection of one more service that wants to start, and keeps it open so that the service waits.
-    pub async fn accept_one(&mut self) {
-        match self.listener.accept().await {
-            Ok((start, _)) => self.waiting.push(start),
-            // The connection stays in the queue for the next call.
-            Err(_) => std::future::pending().await,
-        }
-    }
-
-    /// Lets all waiting starts go on.
-    pub fn release(&mut self) {
-        self.waiting.clear();
-    }
-}
-
-impl Drop for WaitingStarts {
-    fn drop(&mut self) {
-        // If this fails, it does no harm, because a socket without a listener makes nobody wait.
-        let _ = fs::remove_file(&self.path);
     }
 }

@@ -9,30 +9,30 @@
 //!    and the application itself connect, which they recognise by their [`control_groups`] and their Docker
 //!    [`networks`]. A `litefs-py dev` cluster has no firewall without root, so its guard can only notice clients, with a
 //!    [`ClientDetector`].
-//! 2. [`check_and_update`](ClosedPorts::check_and_update) runs several times a second during the trial.
+//! 2. [`check_isolation_and_update_rules`](ClosedPorts::check_isolation_and_update_rules) runs several times a second in the trial.
 //! 3. [`check_stayed_closed`](ClosedPorts::check_stayed_closed) runs once if the release ends without having passed.
 //! 4. [`open`](ClosedPorts::open) removes the firewall.
 //!
 //! The first three steps fail whenever the release may get work from outside. The guard then tells the Raft leader that
 //! the release is *exposed*, and no automatic step rolls its data back.
 //!
-//! An application can also fetch work by itself, through a tunnel or from a queue. So the firewall drops the *answers*
-//! to its own connections too. Many applications cannot start without those, so the first dropped answer makes step 2
-//! fail. Once the Raft log has recorded the exposure, the guard calls [`allow_outbound`](ClosedPorts::allow_outbound). No
-//! firewall covers [`unix_sockets`], so step 2 also fails if the application uses one.
+//! An application can also fetch work by itself, through a tunnel or from a queue. So the firewall blocks its outbound
+//! connections too. Many applications cannot start without those, so the first blocked one makes step 2 fail. Once the
+//! Raft log has recorded the exposure, the guard calls [`allow_outbound`](ClosedPorts::allow_outbound). No firewall
+//! covers [`unix_sockets`], so step 2 also fails if the application uses one.
 //!
 //! # Rules
 //!
 //! - **No client reaches a release on trial.** Clients reach a new release only after the log says that it has passed,
-//!   on whatever address they try. Until then, the guards accept connections and hold them back.
-//!   Without this, a version whose check
-//!   is pending takes orders, and its failure discards them.
+//!   on whatever address they try. Until then, the guards accept connections and hold them back. Without this, a version
+//!   whose check is pending takes orders, and its failure discards them.
 
 mod control_groups;
 mod firewall;
 mod networks;
 mod rules;
 mod unix_sockets;
+mod waiting_starts;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -48,8 +48,9 @@ use super::payload::Payload;
 use super::settings::Settings;
 use firewall::Firewall;
 
-pub use firewall::{Hold, await_firewall, remove_leftover_tables as remove_firewall};
+pub use firewall::{BlockedTraffic, remove_leftover_tables as remove_firewall};
 pub use unix_sockets::{outside_socket, shared_socket};
+pub use waiting_starts::await_firewall;
 
 /// How often the firewall is adapted to the processes and containers of an application that is on trial.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
@@ -63,7 +64,7 @@ fn ports_on_machine(settings: &Settings, payload: &Payload) -> BTreeSet<Port> {
         .map(|address| Port::new(address.ip(), address.port(), Protocol::Tcp))
         .collect();
     let observed = payload.mode.observation();
-    // Only a Compose project has a `plan`, with its parsed files.
+    // Only a Compose project has a `compose_layout`, with its parsed files.
     let Some((model, _)) = payload.compose_layout.as_deref() else {
         // A clone, which is a copy of an application for tests, listens in a network of its own. On the machine, the
         // observed ports belong to its original.
@@ -84,6 +85,7 @@ fn ports_on_machine(settings: &Settings, payload: &Payload) -> BTreeSet<Port> {
 
 /// Why this machine cannot keep all clients from the application during a trial. Returns `None` if it can. `payload` is
 /// the command, the systemd units or the Compose project, and `observed` has the ports that it was seen to use.
+// RENAME obstacle -> obstacle_to_trial
 pub fn obstacle(
     settings: &Settings,
     payload: &Payload,
@@ -128,19 +130,19 @@ pub struct ClosedPorts {
 }
 
 impl ClosedPorts {
-    /// Closes the ports. New connections wait from now on, and established ones are not affected.
+    /// Closes the ports for the `blocked` traffic. New connections wait from now on, and established ones are not affected.
     pub async fn close(
         settings: &Arc<Settings>,
         payload: &Arc<Payload>,
-        hold: Hold,
+        blocked: BlockedTraffic,
     ) -> io::Result<Self> {
         if let Some(why) = obstacle_to_closing(settings, payload) {
             return Err(io::Error::other(why));
         }
         let mut ports = ports_on_machine(settings, payload);
         // The present listeners of a command or a service are closed by number too, because the firewall may not
-        // recognise them by their control group. A socket stays in the group in which it was made, and a guard that is
-        // no service moves into its own group only in `Firewall::install`.
+        // recognise them by their control group. A command shares the guard's group, which `Firewall::install` may change,
+        // and a socket stays in the group in which it was made.
         let is_clone = payload.mode.origin().is_some();
         if payload.project().is_none() && !is_clone {
             let payload = Arc::clone(payload);
@@ -149,7 +151,7 @@ impl ClosedPorts {
             let listeners = blocking::run(find_listeners).await?;
             ports.extend(listeners.into_iter().filter(|port| port.protocol == Protocol::Tcp));
         }
-        let mechanism = match Firewall::install(settings, payload, ports, hold).await {
+        let mechanism = match Firewall::install(settings, payload, ports, blocked).await {
             Ok(firewall) => Mechanism::Firewall(Box::new(firewall)),
             Err(_) if ClientDetector::is_enough_for(settings) => {
                 Mechanism::Detector(ClientDetector::begin(settings)?)
@@ -159,9 +161,9 @@ impl ClosedPorts {
         Ok(Self { payload: Arc::clone(payload), mechanism })
     }
 
-    /// Returns when it is time for [`Self::check_and_update`]: after an interval, or as soon as a service is about to
+    /// Returns when it is time for [`Self::check_isolation_and_update_rules`]: after an interval, or as soon as a service is about to
     /// start.
-    pub async fn until_due(&mut self) {
+    pub async fn until_next_check(&mut self) {
         match &mut self.mechanism {
             Mechanism::Firewall(firewall) => {
                 // Either end of the wait means the same.
@@ -174,12 +176,15 @@ impl ClosedPorts {
 
     /// Fails if the application may get work from outside. It also adapts the firewall to the parts of the application
     /// that have started meanwhile. `probe_sources` are the addresses from which the guard's health check has connected.
-    pub async fn check_and_update(&mut self, probe_sources: &[SocketAddr]) -> io::Result<()> {
+    pub async fn check_isolation_and_update_rules(
+        &mut self,
+        probe_sources: &[SocketAddr],
+    ) -> io::Result<()> {
         match &mut self.mechanism {
             Mechanism::Firewall(firewall) => {
-                // The check comes first. An update replaces the tables, which resets their counters, and would hide that
-                // somebody had removed them.
-                if firewall.has_dropped_answer().await? {
+                // The check comes first. An update replaces the tables of nftables, which resets their counters, and would
+                // hide that somebody had removed them.
+                if firewall.has_blocked_outbound().await? {
                     return Err(io::Error::other("it has connected to something outside itself"));
                 }
                 firewall.update_rules().await;
@@ -210,9 +215,8 @@ impl ClosedPorts {
     /// Fails if the ports have not been closed all the time. Call it when the application has ended.
     pub async fn check_stayed_closed(&mut self, probe_sources: &[SocketAddr]) -> io::Result<()> {
         match &mut self.mechanism {
-            // Only the error counts, which says that the tables are gone. An answer that was dropped has brought the
-            // application no work.
-            Mechanism::Firewall(firewall) => firewall.has_dropped_answer().await.map(drop),
+            // A blocked outbound connection does not count, because it has brought the application no work.
+            Mechanism::Firewall(firewall) => firewall.check_tables_exist().await,
             Mechanism::Detector(detector) => {
                 // The first call finds the last clients, and the second one judges them.
                 detector.check_and_rescan(probe_sources)?;

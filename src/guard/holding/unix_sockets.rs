@@ -2,8 +2,9 @@
 //! calling thread.
 //!
 //! While a new release has not passed its first health check, a firewall keeps all clients from it, so that its data
-//! can be rolled back safely. No firewall covers Unix sockets. So the guard keeps looking for them during that time,
-//! and if it finds one, a failure no longer rolls the data back.
+//! can be rolled back safely. No firewall covers Unix sockets. So the *guard*, which supervises the application, keeps
+//! looking for them during that time, and if it finds one, a failure no longer rolls the data back. It looks in both
+//! directions: with [`listener_open_to_others`] and with [`connection_to_other_program`].
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -23,8 +24,9 @@ use crate::payload::Payload;
 use crate::systemd::PERMITS;
 use litefs_py_base::applications::EXEC_SOCKET;
 
-/// These sockets bring no work: those of the journal, the system bus, the lookup of names, the node and the guard.
-const SYSTEM_SOCKETS: [&str; 7] = [
+/// The sockets in these directories bring no work: those of the journal, the system bus, the lookup of names, the
+/// litefs-py daemon, and the guard ([`PERMITS`]).
+const SYSTEM_SOCKET_DIRECTORIES: [&str; 7] = [
     "/run/systemd",
     "/run/dbus",
     "/var/run/dbus",
@@ -35,14 +37,16 @@ const SYSTEM_SOCKETS: [&str; 7] = [
 ];
 
 /// The path of a Unix socket on which the application listens, and to which other users may connect, if there is one.
+// RENAME shared_socket -> listener_open_to_others
 pub fn shared_socket(payload: &Payload) -> Option<PathBuf> {
-    // The sockets of a container are in its own file system.
+    // The sockets of a Compose project's containers are in their own file systems.
     if payload.project().is_some() {
         return None;
     }
     payload.processes().into_iter().find_map(|pid| {
         let process = Process::new(pid.cast_signed()).ok()?;
         let own: BTreeSet<_> = sockets_of(&process).collect();
+        // `/proc/net/unix` shows a listener as an unconnected stream socket.
         let listening = process.unix().ok()?.into_iter().filter(|socket| {
             own.contains(&socket.inode)
                 && i32::from(socket.socket_type) == libc::SOCK_STREAM
@@ -51,6 +55,7 @@ pub fn shared_socket(payload: &Payload) -> Option<PathBuf> {
         let root = PathBuf::from(format!("/proc/{pid}/root"));
         let is_writable =
             |path: &Path| root.join(path).metadata().is_ok_and(|it| it.mode() & 0o022 != 0);
+        // `EXEC_SOCKET` is litefs-py's own, for `app exec`.
         listening.filter_map(|socket| socket.path).find(|path| {
             !path.ends_with(EXEC_SOCKET) && path.strip_prefix("/").is_ok_and(is_writable)
         })
@@ -74,7 +79,8 @@ fn name_of(address: SocketAddrAny) -> Option<PathBuf> {
 }
 
 /// The name of another program's Unix socket to which these processes have a connection, such as that of a queue, if
-/// there is one.
+/// there is one. `/proc` does not name the peer of a socket, so the sockets are copied and asked.
+// RENAME outside_socket -> connection_to_other_program
 pub fn outside_socket(pids: &[u32]) -> Option<PathBuf> {
     let (mut listening, mut connected) = (BTreeSet::new(), BTreeSet::new());
     for socket in pids.iter().copied().filter_map(copy_sockets).flatten() {
@@ -82,11 +88,12 @@ pub fn outside_socket(pids: &[u32]) -> Option<PathBuf> {
             listening.extend(getsockname(&socket).ok().and_then(name_of));
         } else if socket_type(&socket) != Ok(SocketType::DGRAM)
             && let Some(name) = getpeername(&socket).ok().flatten().and_then(name_of)
-            && !SYSTEM_SOCKETS.iter().any(|directory| name.starts_with(directory))
+            && !SYSTEM_SOCKET_DIRECTORIES.iter().any(|directory| name.starts_with(directory))
         {
             connected.insert(name);
         }
     }
+    // A connection to one of the application's own listeners leads to no other program.
     connected.difference(&listening).next().cloned()
 }
 

@@ -3,6 +3,9 @@
 //! The *guard*, the process that supervises the application on this machine, calls [`GapSearch::find`] every few
 //! seconds. Some gaps can exist at any time, such as a port that has survived a kill. Others can be seen only while an
 //! *instance* (the running application) is ready, such as data that it writes outside the replicated mount.
+//!
+//! The [`Payload`] is the command, the units or the Compose project. The [`Heartbeat`] has the guard's report to the
+//! leader, and the events that the guard's other tasks leave for this search.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,17 +55,17 @@ impl GapSearch {
         Self { ready: None, left_behind: LeftBehind::new(), has_seen_files: false }
     }
 
-    /// Returns a sentence for the user about each gap. `undone` is the last change that the guard has had to undo.
+    /// Returns a sentence for the user about each gap. `reverted_change` is the last change that the guard has had to undo.
     pub async fn find(
         &mut self,
         inspector: &Inspector<'_>,
         instance: &InstanceReport,
-        undone: &mut Option<UndoneChange>,
+        reverted_change: &mut Option<UndoneChange>,
     ) -> Vec<String> {
         let heartbeat = inspector.heartbeat;
         // This kernel may be unable to keep the application from writing outside the mount.
         let mut gaps = Vec::from_iter(inspector.payload.confinement.warning_if_unconfined());
-        gaps.extend(undone_change_gap(heartbeat, undone));
+        gaps.extend(undone_change_gap(heartbeat, reverted_change));
         let payload = Arc::clone(inspector.payload);
         gaps.extend(
             spawn_blocking(move || describe_outdated_copy(&payload)).await.unwrap_or_default(),
@@ -123,7 +126,8 @@ impl GapSearch {
 /// If this machine has the application's floating IP address, asks the network whether another one has it too.
 async fn address_conflict_gap(inspector: &Inspector<'_>) -> Option<String> {
     let address = inspector.address?;
-    inspector.heartbeat.active_until()?;
+    let _holds_address_until = inspector.heartbeat.active_until()?;
+    // `rival` is the hardware address of a machine that answers.
     let rival = address.find_lasting_conflict().await.ok()??;
     Some(format!(
         "the machine {rival} has its address {} too, and gets some of its clients; take it away there",
@@ -132,14 +136,17 @@ async fn address_conflict_gap(inspector: &Inspector<'_>) -> Option<String> {
 }
 
 /// Describes the last change of the containers that the guard has undone, if that was recent.
-fn undone_change_gap(heartbeat: &Heartbeat, undone: &mut Option<UndoneChange>) -> Option<String> {
+fn undone_change_gap(
+    heartbeat: &Heartbeat,
+    reverted_change: &mut Option<UndoneChange>,
+) -> Option<String> {
     // The part of the guard that runs the instance leaves such a change in the heartbeat.
     if let Some(change) = heartbeat.undone_change.send_replace(None) {
         let description = format!("{change}, which the guard has undone");
-        *undone = Some(UndoneChange { description, at: Instant::now() });
+        *reverted_change = Some(UndoneChange { description, at: Instant::now() });
     }
-    undone.take_if(|change| change.at.elapsed() > UNDONE_REPORT_TIME);
-    undone.as_ref().map(|change| change.description.clone())
+    reverted_change.take_if(|change| change.at.elapsed() > UNDONE_REPORT_TIME);
+    reverted_change.as_ref().map(|change| change.description.clone())
 }
 
 /// Describes a port that has kept answering after the instance was killed. Once it is closed, it is forgotten.
@@ -162,7 +169,7 @@ async fn surviving_port_gap(heartbeat: &Heartbeat) -> Option<String> {
 /// A Compose project that `litefs-py app add` has taken over runs from a copy of the user's directory. This describes
 /// the first path that the containers read and that the user has changed since, if there is one. This call blocks.
 fn describe_outdated_copy(payload: &Payload) -> Option<String> {
-    // A project that runs from a copy has two directories.
+    // A project that runs from a copy has two directories, and the copy comes first.
     let directories: Vec<_> = payload.project()?.directories().collect();
     let [copy, original] = directories[..] else { return None };
     let read_only_paths = &payload.mode.observation()?.frozen;
@@ -183,8 +190,8 @@ fn lacks_data(settings: &Settings, payload: &Payload) -> bool {
         programs::RECORD_FILE,
     ]
     .map(|name| settings.data().join(name));
-    // An empty directory is expected if there are no paths to replicate (`places`), and `app add` has told the user so
-    // (`may_lack_data`). But a plain command has no such paths because it writes to the directory directly.
+    // An empty directory is expected if the application has no paths to replicate (`places`), and the user was told so
+    // when adding it (`may_lack_data`). But a command without such paths (`is_plain`) writes to the directory directly.
     let is_stateless =
         payload.mode.policy().may_lack_data && payload.places.is_empty() && !payload.is_plain();
     !is_stateless && !has_files(&settings.data(), &guards_own_files)

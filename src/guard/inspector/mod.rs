@@ -82,7 +82,7 @@ impl<'a> Inspector<'a> {
         let mut reports = self.heartbeat.report.subscribe();
         loop {
             let instance = reports.borrow().instance.clone();
-            let obstacle = obstacle_search.find(&self, &instance, &mut undone).await;
+            let obstacle = obstacle_search.run_round(&self, &instance, &mut undone).await;
             self.heartbeat.set_obstacle(obstacle.as_ref());
             let gaps = gap_search.find(&self, &instance, &mut undone).await;
             self.report_gaps(gaps);

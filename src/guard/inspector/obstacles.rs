@@ -1,8 +1,8 @@
 //! Looks for an *obstacle*, a reason why the application could not start on this machine, so that it does not turn out
 //! only at a failover.
 //!
-//! The *guard*, the process that supervises the application, calls [`ObstacleSearch::find`] every few seconds, with or
-//! without an *instance* (the running application). Besides checking, a round has these effects:
+//! The *guard*, the process that supervises the application, calls [`ObstacleSearch::run_round`] every few seconds, with
+//! or without an *instance* (the running application). Besides checking, a round has these effects:
 //!
 //! - It stops containers of the application that somebody has started without the guard.
 //! - The first time, it sets this machine's own old copy of the data aside.
@@ -46,15 +46,15 @@ pub struct ObstacleSearch {
 
 impl ObstacleSearch {
     /// Runs one round, and returns its obstacle. If it hangs, that itself is reported as an obstacle until it ends. If it
-    /// has to stop containers, it describes that in `undone`.
-    pub async fn find(
+    /// has to stop containers, it describes that in `reverted_change`.
+    pub async fn run_round(
         &mut self,
         inspector: &Inspector<'_>,
         instance: &InstanceReport,
-        undone: &mut Option<UndoneChange>,
+        reverted_change: &mut Option<UndoneChange>,
     ) -> Option<GuardError> {
         let heartbeat = inspector.heartbeat;
-        let mut inspection = pin!(self.check_machine(inspector, instance, undone));
+        let mut inspection = pin!(self.repair_and_check(inspector, instance, reverted_change));
         if let Ok(outcome) = timeout(CHECK_TIMEOUT, &mut inspection).await {
             return outcome.err();
         }
@@ -64,15 +64,15 @@ impl ObstacleSearch {
         inspection.await.err()
     }
 
-    async fn check_machine(
+    async fn repair_and_check(
         &mut self,
         inspector: &Inspector<'_>,
         instance: &InstanceReport,
-        undone: &mut Option<UndoneChange>,
+        reverted_change: &mut Option<UndoneChange>,
     ) -> Result<(), GuardError> {
         let Inspector { settings, payload, heartbeat, address, .. } = *inspector;
         if let Some(change) = stop_unguarded_containers(payload).await? {
-            *undone = Some(change);
+            *reverted_change = Some(change);
         }
         if !self.is_prepared {
             prepare_machine(payload).await?;
@@ -83,6 +83,7 @@ impl ObstacleSearch {
             self.address_conflict.check(address, settings, &*heartbeat.node).await?;
         }
         let software_note = check_software(inspector, instance).await?;
+        // `dropped_clients` has a note if a firewall drops the connections that the guard forwards.
         let notes = software_note.into_iter().chain(inspector.dropped_clients.note());
         let notes: Vec<_> = notes.map(|note| one_line(&note)).collect();
         heartbeat.update_findings(|findings| findings.notes.clone_from(&notes));
@@ -151,10 +152,10 @@ async fn stop_unguarded_containers(payload: &Payload) -> Result<Option<UndoneCha
     Ok(Some(UndoneChange { description: text + advice, at: Instant::now() }))
 }
 
-/// Takes the steps that are needed only once, for an application that `app add` has taken over. It sets this
-/// machine's own copies of the data aside, and tests that a container can be made of each image.
+/// Takes the steps that are needed only once. It sets this machine's own copies of the data aside, and tests that a
+/// container can be made of each image. Both do nothing unless `app add` has taken the application over.
 async fn prepare_machine(payload: &Payload) -> Result<(), GuardError> {
-    payload.take_usual_paths().await?;
+    payload.set_aside_own_files().await?;
     if let Some(project) = payload.project()
         && payload.mode.policy().replaces_original
     {

@@ -24,7 +24,7 @@ pub async fn check_start(
     let local_images = match payload.project() {
         Some(project) => {
             // Docker cannot start a stopped container whose network was removed. Compose makes both anew.
-            project.remove_stranded().await?;
+            project.remove_containers_without_network().await?;
             project.inspect_images().await?
         }
         None => images::Images::new(),

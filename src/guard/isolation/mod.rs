@@ -1,17 +1,21 @@
 //! Keeps a *clone* away from all that its original has. A clone (`litefs-py app clone`) is a copy of an application for
 //! tests, which runs beside the original with the same settings.
 //!
-//! A clone's stored description has a [`CloneSpec`]. How it is isolated depends on its kind:
+//! A clone's stored description has a [`CloneSpec`]. Up to four means isolate it:
 //!
-//! - A Compose project has a Compose file of its own, which was rewritten when the clone was made.
-//! - A systemd service gets generated [`units`].
-//! - For a command, the *guard* (the supervising process) passes an [`Isolation`] to its *watchdog* (the process that
-//!   starts the command). The watchdog then enters new namespaces.
+//! - A [`sealed`] tree shows the machine's files read-only, and no Unix socket works in it.
+//! - A [`view`] on top of that has bind mounts, which lead the original's paths to the clone's data.
+//! - Its network has only itself.
+//! - A [`bridge`] lets clients in: a port of the machine that is relayed to a port inside that network.
 //!
-//! A clone's files have two layers. At the bottom is a [`sealed`] tree, which shows the machine's files read-only, and in
-//! which no Unix socket works. On top, a service or a command gets a [`view`]: bind mounts that lead the original's paths
-//! to the clone's data. It also gets a network that has only itself. Clients get in over a [`bridge`]: a port of the
-//! machine that the watchdog relays to a port inside the clone's network.
+//! The *guard* (the supervising process) calls [`prepare`], and passes an [`Isolation`] to its *watchdog* (the process
+//! that starts the clone, and relays the bridges).
+//!
+//! | Kind | The sealed tree is mounted by | The view and the network come from |
+//! |---|---|---|
+//! | Compose project | [`prepare`] | a rewritten Compose file, in place of a view |
+//! | systemd service | [`prepare`] | generated [`units`] |
+//! | Command | [`Isolation::enter`] | [`Isolation::enter`], which enters new namespaces |
 //!
 //! # Rules
 //!
@@ -54,7 +58,7 @@ pub struct CloneSpec {
     pub directory: PathBuf,
     /// The original's services, in the order of the clone's own.
     pub units: Vec<Unit>,
-    /// The ports inside the clone. The first address of `--to` leads to the first of them, and so on.
+    /// The ports inside the clone. The machine's ports that lead to them are in the clone's settings, in the same order.
     pub ports: Vec<InnerPort>,
     pub outbound: Outbound,
 }
@@ -111,13 +115,13 @@ pub struct Bridges(Vec<Bridge>);
 /// Creates the mounts and directories that a clone needs before its start. It does nothing for other applications.
 /// This call blocks.
 pub fn prepare(settings: &Settings) -> io::Result<()> {
-    // A command mounts its sealed tree later, in its own namespace.
+    // This is `None` for a command, which mounts its sealed tree later, in its own namespace.
     if let Some(sealed_tree) = SealedTree::from_settings(settings) {
         // The tree for a service leaves the replicated mount out. That for a project keeps it, because containers see
         // only the paths that they bind, and one of those may be on the mount.
         let hidden_mount =
             matches!(settings.workload, Workload::Units { .. }).then_some(&*settings.mount);
-        // These clones write only to their bind mounts, so the whole tree is read-only.
+        // A service or a project writes only to its bind mounts, so the whole tree is read-only.
         sealed_tree.mount(hidden_mount, &[])?;
     }
     // Only a service or a command has a view.

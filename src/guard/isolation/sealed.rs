@@ -108,7 +108,7 @@ impl SealedTree {
 
     /// The source for a bind mount that shows a path of the machine to the clone: that path within the tree, or the path
     /// itself in a kernel directory. Symbolic links are resolved first, because an absolute one would lead out of the tree.
-    pub fn source_for(&self, path: &Path) -> PathBuf {
+    pub fn sealed_path_of(&self, path: &Path) -> PathBuf {
         let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         if is_in_kernel_directory(&real) { real } else { self.path_of(&real) }
     }
@@ -152,8 +152,8 @@ impl SealedTree {
             return Ok(mount_remount(&target, flags | MountFlags::BIND, "")?);
         }
 
-        let [upper, spare] = ["upper", "other"].map(|name| layers.join(name));
-        [&upper, &spare].into_iter().try_for_each(fs::create_dir_all)?;
+        let [upper, work_or_empty] = ["upper", "other"].map(|name| layers.join(name));
+        [&upper, &work_or_empty].into_iter().try_for_each(fs::create_dir_all)?;
         fs::set_permissions(&upper, metadata.permissions())?;
 
         // The mount options name the directories by descriptors, because a path may have commas and colons.
@@ -161,16 +161,16 @@ impl SealedTree {
             open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
         };
         let descriptors =
-            [open_directory(point)?, open_directory(&upper)?, open_directory(&spare)?];
-        let [lower_fd, upper_fd, spare_fd] = descriptors
+            [open_directory(point)?, open_directory(&upper)?, open_directory(&work_or_empty)?];
+        let [lower_fd, upper_fd, work_or_empty_fd] = descriptors
             .each_ref()
             .map(|descriptor| format!("/proc/self/fd/{}", descriptor.as_raw_fd()));
         flags.set(MountFlags::RDONLY, !is_scratch);
         let options = if is_scratch {
-            format!("lowerdir={lower_fd},upperdir={upper_fd},workdir={spare_fd}")
+            format!("lowerdir={lower_fd},upperdir={upper_fd},workdir={work_or_empty_fd}")
         } else {
             // Without an upper layer, OverlayFS needs two lower ones. The second is empty.
-            format!("lowerdir={lower_fd}:{spare_fd}")
+            format!("lowerdir={lower_fd}:{work_or_empty_fd}")
         };
         Ok(mount("overlay", &target, "overlay", flags, &*CString::new(options)?)?)
     }

@@ -56,6 +56,7 @@ pub fn name_of_clone(application: &str, original: &Unit) -> Unit {
 }
 
 /// Fails for a service that cannot be cloned.
+// RENAME check -> check_clonable
 pub fn check(original: &Unit) -> Result<(), GuardError> {
     let properties = original.show("LoadState,DynamicUser,RootDirectory,RootImage");
     let properties = properties.map_err(|error| original.failure(error.to_string()))?;
@@ -84,7 +85,7 @@ fn sealed_bind(entry: &str, tree: &SealedTree) -> String {
     let quoted = |path: &Path| quote_unit_setting(path).replace("%%", "%");
     format!(
         "{minus}{}:{}{options}",
-        quoted(&tree.source_for(source.as_ref())),
+        quoted(&tree.sealed_path_of(source.as_ref())),
         quoted(target.as_ref())
     )
 }
@@ -196,7 +197,7 @@ pub fn install(settings: &Settings) -> Result<(), GuardError> {
             let tree = SealedTree::for_application(&settings.name);
             let text = unit_file_text(original, &units.main, &view, &tree)?;
             write_unit_file(&Path::new(UNITS).join(&unit.0), &text)?;
-            // This reloads systemd, unless it has the present version of the file.
+            // This reloads systemd, unless it has the present version of the file, which is named after the unit.
             unit.reload_unless_loaded(&unit.0)
         };
         write_and_load().map_err(|error| unit.failure(error.to_string()))?;

@@ -13,10 +13,11 @@
 //! | [`Outbound`] | `/run` | The machine's other files |
 //! |---|---|---|
 //! | `Blocked` | private | a [sealed tree](super::sealed): read-only overlays, in which no Unix socket works |
-//! | `Allowed` | the machine's, where its name servers are named | remounted read-only |
+//! | `Allowed` | the machine's, because `/etc/resolv.conf` often links there | remounted read-only |
 //!
 //! The nodes of a `litefs-py dev` cluster share one machine, and they and the user's programs may well be in `/tmp`. So
-//! there, none of [`PRIVATE_DIRECTORIES`] is private, and the machine's own stay writable.
+//! there, none of [`PRIVATE_DIRECTORIES`] is private, and the machine's own stay writable. With `Blocked`, the clone's
+//! changes of them stay in memory.
 
 use std::collections::BTreeMap;
 use std::env::set_current_dir;
@@ -112,8 +113,8 @@ fn with_path(path: &Path) -> impl FnOnce(Errno) -> io::Error {
 impl View {
     /// The view for these settings. Returns `None` unless they are those of a cloned command or service.
     pub fn from_settings(settings: &Settings) -> Option<Self> {
-        // Only a clone has an origin, which names its original and has the clone's own `outbound` setting.
-        let origin = settings.mode.origin()?;
+        // Only a clone has a spec, which names its original and has the clone's own `outbound` setting.
+        let spec = settings.mode.origin()?;
         if matches!(settings.workload, Workload::Compose { .. }) {
             return None;
         }
@@ -122,7 +123,7 @@ impl View {
             Self { private_root, binds: BTreeMap::new(), node_mount: settings.mount.clone() };
 
         // The replicated mount becomes a private, empty directory too.
-        for path in private_directories(settings, origin.outbound).chain([&*settings.mount]) {
+        for path in private_directories(settings, spec.outbound).chain([&*settings.mount]) {
             view.binds.insert(path.to_owned(), view.backing_path(path));
         }
 
@@ -135,10 +136,10 @@ impl View {
             );
         }
         // The whole of that directory appears under the original's name, and under its own.
-        view.binds.insert(settings.mount.join(&origin.directory), clone_directory.clone());
+        view.binds.insert(settings.mount.join(&spec.directory), clone_directory.clone());
         view.binds.insert(clone_directory.clone(), clone_directory);
 
-        let is_service = !origin.units.is_empty();
+        let is_service = !spec.units.is_empty();
         if is_service {
             view.binds.extend(SHARED_WITH_SERVICES.map(|path| (path.into(), path.into())));
         }
@@ -182,7 +183,7 @@ impl View {
             } else if path.ancestors().any(|above| self.is_private_directory(above))
                 && source.exists()
             {
-                // This bind is within a private directory, which is empty. An optional source may be missing.
+                // A private directory begins empty, so a bind within it needs a mount point, unless its source is missing.
                 create_mount_point(&backing_path, source)?;
             }
         }

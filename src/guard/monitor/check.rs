@@ -12,7 +12,7 @@ impl Monitor<'_> {
             stage,
             has_custom_probe: !matches!(self.settings.health.probe, Probe::Port),
             started_ms: self.started_ms,
-            runs_once_services: self.instance.is_active(),
+            runs_active_only_services: self.instance.is_active(),
         }
     }
 

@@ -3,10 +3,10 @@
 //! The *guard*, the process that supervises the application, creates a [`Monitor`] for each instance that it starts. The
 //! monitor follows the instance through these steps, each of which is a [`Stage`]:
 //!
-//! 1. It waits for the first passed health check ([`start`]). The instance is then *ready*, and can get clients. This is
-//!    `Starting`, or the stricter `Trial` for the first start of a new release.
-//! 2. It runs the periodic checks (`Running`). Beside them, it waits until the instance is *steady*: fully working for
-//!    some seconds, which proves that the application can run on this machine (`Proving`, in [`proof`]).
+//! 1. `until_ready` (in [`start`]) waits for the first passed health check. The instance is then *ready*, and can get
+//!    clients. This is `Starting`, or the stricter `Trial` for the first start of a new release.
+//! 2. `until_stopped_or_failed` runs the periodic checks (`Running`). Beside them, `prove_steady` (in [`proof`]) waits
+//!    until the instance is *steady*: fully working for some seconds, which proves that it can run on this machine.
 //! 3. If somebody stops or restarts the instance, as a backup does, it goes back to step 1 (`Returning`).
 //!
 //! Each check yields a [`Condition`]. The instance is given up if it does not become ready in time, or if it is `Down`
@@ -69,7 +69,7 @@ impl Monitor<'_> {
     pub async fn run(&self, stage: Stage, set_readiness: impl FnMut(Readiness)) -> String {
         tokio::select! {
             why = self.watch(stage, set_readiness) => why,
-            never = self.instance.refusal.follow(|| self.update_trouble(None)) => match never {},
+            never = self.instance.refused_writes.on_each(|| self.report_remaining_trouble()) => match never {},
         }
     }
 
@@ -79,7 +79,7 @@ impl Monitor<'_> {
             if let Err(why) = self.until_ready(stage).await {
                 return why;
             }
-            self.update_trouble(None);
+            self.report_remaining_trouble();
             // A *rolling* release replaces the instances of all machines, one after the other, while the others serve the
             // clients. So this instance counts as ready only once it is steady, and no client meets a release that
             // crashes soon after its start.
@@ -101,7 +101,7 @@ impl Monitor<'_> {
                 std::future::pending().await
             };
             let outcome = tokio::select! {
-                outcome = self.until_interrupted(&mut set_readiness) => outcome,
+                outcome = self.until_stopped_or_failed(&mut set_readiness) => outcome,
                 never = prove_then_idle => never,
             };
             // The instance has failed, or somebody has stopped it. Either way, it is not steady any more.
@@ -136,7 +136,7 @@ impl Monitor<'_> {
 
     /// Runs the periodic health checks of a ready instance. Returns `Ok` when somebody restarts or stops it, and fails
     /// after too many failed checks in a row.
-    async fn until_interrupted(
+    async fn until_stopped_or_failed(
         &self,
         set_readiness: &mut impl FnMut(Readiness),
     ) -> Result<(), String> {
@@ -153,9 +153,10 @@ impl Monitor<'_> {
             }
             self.until_check_is_due(is_out_of_rotation).await;
             match self.check(Stage::Running).await {
+                // `Unknown` is no sign of a failure, so it ends a run of failed checks too.
                 Condition::Up | Condition::Unknown(_) => {
                     failures = 0;
-                    self.update_trouble(None);
+                    self.report_remaining_trouble();
                 }
                 Condition::Degraded(why) => {
                     failures = 0;
@@ -184,14 +185,19 @@ impl Monitor<'_> {
     /// 3. the previous instance's failure, until this one is steady.
     fn update_trouble(&self, why: Option<&str>) {
         let trouble = match why {
-            Some(why) => Some(self.instance.refusal.explain(why.to_owned())),
-            None => self.instance.refusal.recent(),
+            Some(why) => Some(self.instance.refused_writes.explain(why.to_owned())),
+            None => self.instance.refused_writes.recent(),
         };
         self.heartbeat.update_findings(|findings| {
             let previous_failure =
                 if findings.steady_epoch.is_none() { self.last_failure } else { None };
             findings.trouble = trouble.as_deref().or(previous_failure).map(one_line);
         });
+    }
+
+    /// Like [`Self::update_trouble`], if no health check fails.
+    fn report_remaining_trouble(&self) {
+        self.update_trouble(None);
     }
 
     /// What [`Self::update_trouble`] has reported last.

@@ -25,7 +25,7 @@ impl Monitor<'_> {
             sleep(if is_early { PROOF_INTERVAL } else { self.settings.health.interval }).await;
             match self.payload.condition(self.query(Stage::Proving)).await {
                 // An instance whose sandbox has recently refused a write is not fully working, whatever its condition.
-                _ if self.instance.refusal.recent().is_some() => up_since = Instant::now(),
+                _ if self.instance.refused_writes.recent().is_some() => up_since = Instant::now(),
                 // The user's health check may be expensive, so it runs only at the end of the time.
                 Condition::Up if up_since.elapsed() >= STEADY_TIME => {
                     match self.check(Stage::Proving).await {

@@ -1,8 +1,8 @@
 //! Lists the TCP connections of a network namespace, as the kernel describes them (`sock_diag(7)`, `linux/tcp.h`).
 //!
 //! Before a planned stop, the guard uses this to wait until the application has answered its clients. It knows no
-//! protocol, so a request counts as open while the server has received data more recently than it has sent any. On a
-//! cluster for development, the guard also uses the list to notice clients that have bypassed it.
+//! protocol, so a request counts as open while the server has received data more recently than it has sent any. In a
+//! `litefs-py dev` cluster, the list also shows clients that have reached the application without the guard's proxy.
 
 use std::fs::File;
 use std::io;

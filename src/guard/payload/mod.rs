@@ -72,13 +72,13 @@ pub struct Payload {
     /// The paths to which its writes are limited.
     #[serde(skip)]
     pub confinement: Confinement,
-    /// If `app add` has taken the application over, the local directory with its description and the list of its usual
-    /// paths. It is `None` in a `litefs-py dev` cluster, whose nodes share one machine and so cannot each have those paths.
+    /// If `app add` has taken the application over, it owns its usual paths even while it runs elsewhere, and this local
+    /// directory has their list. It is `None` in a `litefs-py dev` cluster, whose nodes share one machine and its paths.
     #[serde(default, rename = "installation")]
     pub takeover_directory: Option<PathBuf>,
     /// It is a clone, so the places appear only in its own mount namespace. The machine's usual paths are the original's.
-    #[serde(default)]
-    is_isolated: bool,
+    #[serde(default, rename = "is_isolated")]
+    is_clone: bool,
     /// The read-only copy of the machine's files that is mounted while a cloned service or project runs.
     #[serde(default)]
     sealed_tree: Option<SealedTree>,
@@ -101,7 +101,7 @@ impl Payload {
             user: None,
             confinement: Confinement::Unwanted,
             takeover_directory: None,
-            is_isolated: false,
+            is_clone: false,
             sealed_tree: None,
             data: PathBuf::new(),
             compose_layout: None,
@@ -120,6 +120,7 @@ impl Payload {
 
     /// The Compose project with its [`Self::compose_layout`]. Returns `None` for other kinds, and for a payload that
     /// was read from its file.
+    // RENAME planned_project -> project_with_layout
     pub fn planned_project(&self) -> Option<(&Project, &(Model, Layout))> {
         self.project().zip(self.compose_layout.as_deref())
     }

@@ -1,13 +1,13 @@
 //! Makes an application's replicated data appear where the application expects it.
 //!
 //! A *place* is a directory or a file that the application expects at a *usual path*, such as `/var/lib/gitea`, but that
-//! is kept in its directory on the replicated mount. The *guard*, the process that supervises the application, calls
-//! [`Payload::prepare`] before each start, and [`Payload::unbind`] after each run. Who bind-mounts the places depends on
-//! the application:
+//! is kept in its directory on the replicated mount. The [`Payload`] is the application's command, units or Compose
+//! project. The *guard*, the process that supervises it, calls [`Payload::prepare`] before each start, and
+//! [`Payload::unbind`] after each run. Who bind-mounts the places depends on the application:
 //!
 //! | Application | Who mounts its places |
 //! |---|---|
-//! | Taken over by `litefs-py app add` | [`UsualPaths`], after [`Payload::take_usual_paths`] |
+//! | *Taken over* from the user by `litefs-py app add` (it has a `takeover_directory`) | [`UsualPaths`] |
 //! | Any other Compose project | Docker |
 //! | A clone for tests | The clone, in its own mount namespace |
 //! | Any other command or service | The guard, over whatever is at the usual paths |
@@ -28,8 +28,8 @@ impl Payload {
     /// Moves this machine's own files away from the usual paths, and makes access to those paths fail while the application
     /// runs elsewhere. So nobody takes old files for the live data. No program may be using the files. It does nothing
     /// unless `app add` has taken the application over.
-    pub async fn take_usual_paths(&self) -> Result<(), GuardError> {
-        let Some(installation) = self.takeover_directory.clone() else { return Ok(()) };
+    pub async fn set_aside_own_files(&self) -> Result<(), GuardError> {
+        let Some(takeover_directory) = self.takeover_directory.clone() else { return Ok(()) };
         let mut places: Vec<_> =
             self.places.iter().filter(|place| place.has_path_or_volume_name()).cloned().collect();
         // First create what this machine lacks: the Docker volumes, and the parent directories of the usual paths.
@@ -44,13 +44,13 @@ impl Payload {
             })
             .await?;
         }
-        let has_packages = self.units().is_some();
+        let is_service = self.units().is_some();
         let take = move || {
             // The scripts of a service's packages need the usual paths. A hook makes those accessible while dpkg runs.
-            if has_packages {
+            if is_service {
                 Units::install_dpkg_hook()?;
             }
-            UsualPaths::load(&installation)?.take(&places)
+            UsualPaths::load(&takeover_directory)?.take(&places)
         };
         blocking::run(take).await.map_err(GuardError::system("set this machine's own files aside"))
     }
@@ -94,11 +94,11 @@ impl Payload {
 
         // Mount the places at their usual paths.
         match &self.takeover_directory {
-            Some(installation) => UsualPaths::load(installation)?.bind(data)?,
+            Some(takeover_directory) => UsualPaths::load(takeover_directory)?.bind(data)?,
             None => {
                 self.places_to_bind()
                     .iter()
-                    .try_for_each(|place| usual_paths::bind_without_cover(place, data))?;
+                    .try_for_each(|place| usual_paths::bind_over_own_files(place, data))?;
             }
         }
 
@@ -108,7 +108,7 @@ impl Payload {
         }
         match &self.kind {
             PayloadKind::Command(_) => {}
-            PayloadKind::Units(_) if self.is_isolated => {}
+            PayloadKind::Units(_) if self.is_clone => {}
             // The rules of `tmpfiles.d` have reached only the local disk at boot, so they are applied again.
             PayloadKind::Units(_) => self
                 .places
@@ -124,19 +124,20 @@ impl Payload {
 
     /// The places that the guard mounts itself, for an application that `app add` has not taken over.
     fn places_to_bind(&self) -> &[Place] {
-        if self.project().is_some() || self.is_isolated { &[] } else { &self.places }
+        if self.project().is_some() || self.is_clone { &[] } else { &self.places }
     }
 
     /// Unmounts the places from their usual paths. No process of the application may be left. This call blocks.
     pub(super) fn unbind(&self) {
         match &self.takeover_directory {
-            Some(installation) => {
-                if let Err(error) = UsualPaths::load(installation).and_then(|paths| paths.unbind())
+            Some(takeover_directory) => {
+                if let Err(error) =
+                    UsualPaths::load(takeover_directory).and_then(|paths| paths.unbind())
                 {
                     tracing::warn!("{error}");
                 }
             }
-            None => self.places_to_bind().iter().for_each(usual_paths::unbind_without_cover),
+            None => self.places_to_bind().iter().for_each(usual_paths::unbind_from_own_files),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Builds the [`Payload`] of an application (its command, systemd units or Compose project) from the user's settings.
 //!
 //! This checks that the application exists on this machine, and finds its *places*: the directories and files that are
-//! kept on the replicated mount, and bind-mounted where the application expects them. They come from `--replicate` and
-//! `--data-at`, from the settings of the units, or from the volumes of the project.
+//! kept in the *application's directory* on the replicated mount, and bind-mounted where the application expects them.
+//! They come from `--replicate` and `--data-at`, from the settings of the units, or from the volumes of the project.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -25,8 +25,8 @@ impl Payload {
     pub async fn resolve(settings: &Settings) -> Result<Self, GuardError> {
         let choices = &settings.path_choices;
         // Bind mounts, units and Compose projects all need root.
-        let has_binds = !choices.replicate.is_empty() || choices.data_at.is_some();
-        let needs_root = has_binds || !matches!(settings.workload, Workload::Command(_));
+        let needs_root =
+            names_places(settings) || !matches!(settings.workload, Workload::Command(_));
         if needs_root && !geteuid().is_root() {
             return Err(GuardError::NotRoot);
         }
@@ -39,7 +39,7 @@ impl Payload {
             }
             Workload::Units { units, is_derived } => {
                 units.all().try_for_each(|unit| unit.check(settings.mode.policy().drop_in))?;
-                // Unless the user has given `--data`, the units' own settings, such as `StateDirectory=`, name places too.
+                // The units' own settings, such as `StateDirectory=`, name places too, unless the user has chosen the directory.
                 if *is_derived {
                     places.extend(derive_places(units, choices, &settings.mount)?);
                     if places.is_empty() && !settings.mode.policy().may_lack_data {
@@ -71,6 +71,7 @@ impl Payload {
             places.retain(|place| {
                 place.usual_path.as_ref().is_some_and(|path| !path.starts_with(whole))
             });
+            // The empty path is the application's directory itself.
             places.push(Place { path_on_mount: PathBuf::new(), ..Place::from_host_path(whole) });
         }
         let paths: Vec<_> = places.iter().filter_map(|place| place.usual_path.as_deref()).collect();
@@ -80,11 +81,6 @@ impl Payload {
 
     /// Builds a payload without a Compose layout, and derives its other fields from the settings.
     fn new(kind: PayloadKind, places: Vec<Place>, user: Option<User>, settings: &Settings) -> Self {
-        // An application that `litefs-py app add` has taken over owns its paths on this machine, even while it runs
-        // elsewhere. That is impossible in a `litefs-py dev` cluster, whose nodes share one machine.
-        let takes_usual_paths =
-            settings.mode.policy().replaces_original && !settings.shares_machine;
-        let definition = if takes_usual_paths { settings.installation.as_ref() } else { None };
         let confinement = match &kind {
             PayloadKind::Command(_) => Confinement::for_command(settings, &places, user.as_ref()),
             PayloadKind::Units(_) => Confinement::for_units(settings, &places, user.as_ref()),
@@ -97,13 +93,27 @@ impl Payload {
             confinement,
             local_paths: settings.path_choices.local.clone(),
             mode: settings.mode.clone(),
-            takeover_directory: definition.map(|definition| definition.directory.clone()),
-            is_isolated: settings.mode.is_clone(),
+            takeover_directory: takeover_directory(settings),
+            is_clone: settings.mode.is_clone(),
             sealed_tree: SealedTree::from_settings(settings),
             data: settings.data(),
             compose_layout: None,
         }
     }
+}
+
+/// Whether the user has named paths to bind-mount.
+fn names_places(settings: &Settings) -> bool {
+    !settings.path_choices.replicate.is_empty() || settings.path_choices.data_at.is_some()
+}
+
+/// An application that `litefs-py app add` has taken over owns its paths on this machine, even while it runs elsewhere.
+/// This is the local directory with their list. The nodes of a `litefs-py dev` cluster share one machine, and have none.
+fn takeover_directory(settings: &Settings) -> Option<PathBuf> {
+    if !settings.mode.policy().replaces_original || settings.shares_machine {
+        return None;
+    }
+    settings.installation.as_ref().map(|installed| installed.directory.clone())
 }
 
 /// Fails if the program is missing, or if it starts containers, which the guard could not kill.
@@ -134,9 +144,7 @@ fn user_of_command(settings: &Settings) -> Result<User, GuardError> {
         return Err(GuardError::NotRoot);
     }
     // With places, the command reaches its data at their usual paths, and needs no access to the mount.
-    let has_places =
-        !settings.path_choices.replicate.is_empty() || settings.path_choices.data_at.is_some();
-    if has_places {
+    if names_places(settings) {
         return Ok(user);
     }
     let data = settings.data();

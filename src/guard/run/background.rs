@@ -44,7 +44,7 @@ impl Guard {
     }
 
     /// Keeps telling the leader whether clients could reach the floating address on this machine.
-    pub(super) async fn watch_link(&self) -> Infallible {
+    pub(super) async fn report_interface_state(&self) -> Infallible {
         let Some(address) = &self.address else {
             match std::future::pending::<Infallible>().await {}
         };
@@ -64,7 +64,7 @@ impl Guard {
 
     /// Keeps telling the forwarder and the node from which source addresses they can connect to the instance, so that
     /// the instance sees the address of the real client where that is possible.
-    pub(super) async fn refresh_sources(&self) -> Infallible {
+    pub(super) async fn refresh_source_addresses(&self) -> Infallible {
         let Some(sources) = Sources::from_settings(&self.settings) else {
             match std::future::pending::<Infallible>().await {}
         };

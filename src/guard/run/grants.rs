@@ -32,9 +32,11 @@ impl Guard {
         // Why the application has failed here under the last grant. The leader gets this when that grant is released.
         let mut failure = None;
         if let Some(epoch) = inherited_epoch {
-            failure = match self.until_inspected().await {
+            // The inherited grant fails without a start if the first inspection of this machine finds an obstacle.
+            self.until_inspected().await;
+            failure = match self.reported_obstacle() {
+                Some(obstacle) => Some(obstacle),
                 None => self.supervise(payload, epoch).await,
-                obstacle => obstacle,
             };
             last_epoch = epoch;
         }
@@ -43,27 +45,30 @@ impl Guard {
             if failure.is_none() && self.epoch_for_next_guard().is_some() {
                 return last_epoch;
             }
-            // Tell the leader whether a firewall here could keep clients from a new version until its first health
-            // check. Only then can a failed update be rolled back with its data, without losing a client's writes.
-            let can_close_ports =
-                holding::obstacle(&self.settings, payload, payload.mode.observation()).is_none();
-            self.heartbeat.update_findings(|findings| findings.can_close_ports = can_close_ports);
-            // Release the last grant, and wait for the next one.
+            self.report_whether_ports_can_close(payload);
             self.release(last_epoch, failure);
-            let granted = self
-                .until_answer(|renewal| {
-                    renewal.answer.epoch.is_some_and(|epoch| epoch > last_epoch)
-                })
-                .await;
-            let Some(epoch) = granted.and_then(|renewal| renewal.answer.epoch) else {
-                return last_epoch;
-            };
+            let Some(epoch) = self.until_granted_after(last_epoch).await else { return last_epoch };
             failure = self.supervise(payload, epoch).await;
             last_epoch = epoch;
         }
     }
 
-    /// Runs the application for one grant. Returns why it has failed here, if it has.
+    /// Waits for a grant with an epoch above `last_epoch`. Returns `None` if the guard has to exit first.
+    async fn until_granted_after(&self, last_epoch: u64) -> Option<u64> {
+        let is_new =
+            |renewal: &Renewal| renewal.answer.epoch.is_some_and(|epoch| epoch > last_epoch);
+        self.until_answer(is_new).await?.answer.epoch
+    }
+
+    /// Tells the leader whether a firewall here could keep clients from a new release until its first health check.
+    /// Only then can a failed update be rolled back with its data, without losing a client's writes.
+    fn report_whether_ports_can_close(&self, payload: &Payload) {
+        let can_close_ports =
+            holding::obstacle(&self.settings, payload, payload.mode.observation()).is_none();
+        self.heartbeat.update_findings(|findings| findings.can_close_ports = can_close_ports);
+    }
+
+    /// Runs the `payload` (the command, units or Compose project) for one grant. Returns why it has failed, if it has.
     async fn supervise(&self, payload: &Arc<Payload>, epoch: u64) -> Option<String> {
         let supervisor = Supervisor {
             settings: Arc::clone(&self.settings),
@@ -73,7 +78,7 @@ impl Guard {
             address: self.address_held_by_supervisor(),
             is_stopping: &self.is_stopping,
             signals: &self.signals,
-            open_files: self.open_files,
+            open_files_limit: self.open_files_limit,
             epoch,
             closed_ports: tokio::sync::Mutex::default(),
             probe_sources: ProbeSources::default(),
@@ -82,13 +87,13 @@ impl Guard {
     }
 
     /// The floating IP address, if this machine keeps it even while the application is down here. It does so if it can
-    /// forward the clients to other machines.
+    /// forward the clients of `--listen` to other machines.
     pub(super) fn address_held_by_guard(&self) -> Option<&FloatingAddress> {
         if self.settings.forwards_to_other_instances() { self.address.as_ref() } else { None }
     }
 
     /// The floating IP address, if it is added and removed together with the application's processes.
-    fn address_held_by_supervisor(&self) -> Option<&FloatingAddress> {
+    pub(super) fn address_held_by_supervisor(&self) -> Option<&FloatingAddress> {
         if self.settings.forwards_to_other_instances() { None } else { self.address.as_ref() }
     }
 
@@ -103,41 +108,20 @@ impl Guard {
         self.heartbeat.set_instance(InstanceReport::Idle { last_epoch, failure });
     }
 
-    /// The epoch of the grant that the next guard inherits. Returns `None` if the grant has to be released, or if this
-    /// guard is not exiting.
-    pub(super) fn epoch_for_next_guard(&self) -> Option<u64> {
-        let InstanceReport::Running { epoch, .. } = self.heartbeat.report.borrow().instance else {
-            return None;
-        };
-        let is_being_replaced = *self.is_stopping.borrow() && !self.is_signalled.get();
-        // The *active* machine is the one with the floating address. Without `--listen`, its clients connect straight to
-        // the local instance, which is down between the two guards, and cannot be forwarded elsewhere. So the grant has
-        // to end, which moves the address to a machine that serves them.
-        let has_direct_clients = self.address_held_by_supervisor().is_some()
-            && self.heartbeat.last_answer_says(|answer| answer.is_active);
-        let is_still_granted = self
-            .heartbeat
-            .last_answer_says(|answer| answer.epoch == Some(epoch) && !answer.is_ending);
-        let keeps_grant = self.settings.every_machine
-            && is_being_replaced
-            && is_still_granted
-            && !has_direct_clients;
-        keeps_grant.then_some(epoch)
-    }
-
     /// The *obstacle* that the guard is reporting, if any: the reason why the application could not start here.
     pub(super) fn reported_obstacle(&self) -> Option<String> {
         self.heartbeat.report.borrow().obstacle.clone()
     }
 
-    /// Waits for the first inspection of this machine, and returns the obstacle that it has found, if any.
-    async fn until_inspected(&self) -> Option<String> {
-        // `is_leaving` means "cannot take a grant". The first report has it without an obstacle, and an inspection either
-        // clears the flag or adds an obstacle.
-        let is_inspected = |report: &GuardReport| !report.is_leaving || report.obstacle.is_some();
+    /// Waits for the result of the first inspection of this machine.
+    async fn until_inspected(&self) {
+        let is_inspected = |report: &GuardReport| {
+            // Besides announcing an exit, the flag `is_leaving` declines grants until the machine is inspected.
+            let accepts_grants = !report.is_leaving;
+            accepts_grants || report.obstacle.is_some()
+        };
         // The sender lives as long as `self`.
         let _ = self.heartbeat.report.subscribe().wait_for(is_inspected).await;
-        self.reported_obstacle()
     }
 
     /// Tells the leader that the guard exits, and returns when the leader has confirmed that it holds no grant. It also

@@ -18,7 +18,7 @@ async fn has_run(settings: &Settings, node: &dyn Node) -> bool {
 /// Examines the application on this machine, and returns it as a payload. Fails if it could not start here, or if it
 /// would start without data that it has on the local disk. The latter check is skipped for an application with a
 /// definition, whose data `app add` has copied to the mount.
-pub async fn resolve(settings: &Settings, node: &dyn Node) -> Result<Payload, GuardError> {
+pub async fn find_payload(settings: &Settings, node: &dyn Node) -> Result<Payload, GuardError> {
     // A test clone of a service needs units of its own before it can be examined. For others, this does nothing.
     isolation::units::install(settings)?;
     let payload = Payload::resolve(settings).await?;
@@ -50,7 +50,7 @@ pub fn floating_address(settings: &Settings) -> Result<Option<FloatingAddress>, 
 /// Fails if something else has the application's port or floating address. Once the application has run in this
 /// cluster, that may be the application itself, so it is no error. Whether it has run is asked again after each conflict,
 /// because another guard may have started the application during the check.
-pub async fn check_unused(
+pub async fn check_port_and_address_free(
     settings: &Settings,
     node: &dyn Node,
     address: Option<&FloatingAddress>,

@@ -10,7 +10,7 @@ use super::Supervisor;
 use crate::clock::CHECK_INTERVAL;
 use crate::drain::DirectClients;
 use crate::heartbeat::Renewal;
-use crate::holding::Hold;
+use crate::holding::BlockedTraffic;
 use crate::instance::Instance;
 use crate::monitor::Readiness;
 
@@ -35,7 +35,7 @@ impl Supervisor<'_> {
         // The grant has to be renewed meanwhile. This ends only if it is lost.
         let renew_grant = async {
             let mut renewals = self.heartbeat.renewal.subscribe();
-            while !self.is_lost() {
+            while !self.is_grant_lost() {
                 if timeout(CHECK_INTERVAL, renewals.changed()).await.is_ok() {
                     // This fails only if the floating address cannot be held. The instance can still answer other clients.
                     let _ = self.pass_on_renewal(Some(instance));
@@ -55,7 +55,7 @@ impl Supervisor<'_> {
     /// progress. One that has been silent for longer than `silence_max` is not waited for. Requests come in three ways:
     /// relayed by the node from other machines, directly to the instance's own port, or through the forwarder.
     async fn until_answered(&self, silence_max: Duration) {
-        if let Err(error) = self.close_ports(Hold::Clients).await {
+        if let Err(error) = self.close_ports(BlockedTraffic::Inbound).await {
             tracing::debug!(%error, "direct clients can connect until the stop");
         }
         let (settings, payload) = (Arc::clone(&self.settings), Arc::clone(&self.payload));

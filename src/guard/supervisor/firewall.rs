@@ -4,14 +4,16 @@
 //! written to the new release. So the release is *on trial* until the Raft log says that it has passed, and the *guard*,
 //! the process that supervises the application on this machine, closes its ports with a firewall meanwhile.
 //!
-//! In its reports to the leader, the guard promises that it can isolate a release like this. If the firewall fails, or
-//! the release fetches work by itself, the release is *exposed*. The guard then withdraws the promise, and the leader
-//! does not roll the data back.
+//! The guard *promises* this isolation in its reports to the leader. If the firewall fails, or the release opens a
+//! connection by which it could fetch work, the release is *exposed*. The guard then withdraws the promise, and the
+//! leader does not roll the data back. The withdrawal is *logged* once the leader has answered a report without the
+//! promise. That has to happen in time:
 //!
-//! # Invariant
-//!
-//! The log records an exposure in time: if the ports cannot be closed, before the application starts or before its
-//! failure is reported, and in any case before a connection that the application has opened gets a reply from outside.
+//! | Cause of the exposure | It is logged before | In |
+//! |---|---|---|
+//! | The ports cannot be closed | the application starts | [`Supervisor::set_up_firewall`] |
+//! | The release connects outwards | that connection gets a reply | [`Supervisor::watch_firewall`] |
+//! | The firewall was removed | a failure of the release is reported | [`Supervisor::check_trial_stayed_isolated`] |
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -21,7 +23,8 @@ use tokio::time::timeout;
 
 use super::Supervisor;
 use crate::clock::CHECK_INTERVAL;
-use crate::holding::{ClosedPorts, Hold, remove_firewall};
+use crate::heartbeat::Renewal;
+use crate::holding::{BlockedTraffic, ClosedPorts, remove_firewall};
 use litefs_py_base::applications::GuardReport;
 
 /// Whether this report promises the leader that the guard keeps all clients from a release on trial.
@@ -33,12 +36,14 @@ impl Supervisor<'_> {
     /// Closes the ports before the first start of a release on trial. Without a trial, it makes sure that they are open.
     pub(super) async fn set_up_firewall(&self) {
         if self.is_on_trial() {
-            // To keep the promise, the firewall also holds back the replies to the application's own connections,
-            // through which it could fetch work, as from a queue.
-            let has_promised = promises_isolation(&self.last_renewal().await.report);
-            let hold = if has_promised { Hold::ClientsAndAnswers } else { Hold::Clients };
-            if let Err(error) = self.close_ports(hold).await {
-                self.report_exposure(&error).await;
+            // The promise also covers outbound connections, through which the release could fetch work, as from a queue.
+            let blocked = if self.is_promise_logged().await {
+                BlockedTraffic::InboundAndOutbound
+            } else {
+                BlockedTraffic::Inbound
+            };
+            if let Err(why) = self.close_ports(blocked).await {
+                self.report_exposure(&why).await;
             }
         } else {
             let name = self.settings.name.clone();
@@ -47,33 +52,34 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Keeps the firewall up to date while the release is on trial, and opens the ports when it has passed. It never
-    /// returns.
+    /// Watches the firewall while the release is on trial, and opens the ports when it has passed. It never returns.
     pub(super) async fn maintain_trial_firewall(&self) -> Infallible {
-        let mut passed = pin!(self.heartbeat.until_renewal(|renewal| !renewal.answer.is_on_trial));
-        // This never ends, also if the ports are open already.
-        let maintain_firewall = async {
-            let mut ports = self.closed_ports.lock().await;
-            while let Some(ports) = ports.as_mut() {
-                ports.until_due().await;
-                if let Err(error) = ports.check_and_update(&self.probe_addresses()).await {
-                    self.report_exposure(&error).await;
-                    // Once the log has recorded the exposure, the application's own connections may get their replies.
-                    let is_exposure_logged = !promises_isolation(&self.last_renewal().await.report);
-                    if is_exposure_logged {
+        tokio::select! {
+            biased;
+            _passed = self.heartbeat.until_renewal(|renewal| !renewal.answer.is_on_trial) => {}
+            never = self.watch_firewall() => match never {},
+        }
+        self.open_ports().await;
+        std::future::pending().await
+    }
+
+    /// Several times a second, looks for an exposure, and adds the application's new processes to the firewall. It does
+    /// nothing if the ports are open.
+    async fn watch_firewall(&self) -> Infallible {
+        if let Some(ports) = self.closed_ports.lock().await.as_mut() {
+            loop {
+                ports.until_next_check().await;
+                // An error says how the release is exposed, such as by a counted packet of an outbound connection.
+                if let Err(why) =
+                    ports.check_isolation_and_update_rules(&self.probe_addresses()).await
+                {
+                    self.report_exposure(&why).await;
+                    if !self.is_promise_logged().await {
                         ports.allow_outbound().await;
                     }
                 }
             }
-            drop(ports);
-            std::future::pending::<()>().await;
-        };
-        tokio::select! {
-            biased;
-            _ = &mut passed => {}
-            () = maintain_firewall => {}
         }
-        self.open_ports().await;
         std::future::pending().await
     }
 
@@ -82,23 +88,32 @@ impl Supervisor<'_> {
     pub(super) async fn check_trial_stayed_isolated(&self) {
         if self.is_on_trial()
             && let Some(ports) = self.closed_ports.lock().await.as_mut()
-            && let Err(error) = ports.check_stayed_closed(&self.probe_addresses()).await
+            && let Err(why) = ports.check_stayed_closed(&self.probe_addresses()).await
         {
-            self.report_exposure(&error).await;
+            self.report_exposure(&why).await;
         }
     }
 
-    /// Tells the leader that clients could reach the release on trial, so that a failure does not roll back what they
-    /// have written. Returns when the Raft log has recorded that, or when the grant is lost.
+    /// Whether the last report that the leader has answered has the promise. A [`Renewal`] is such an answer with its
+    /// report.
+    async fn is_promise_logged(&self) -> bool {
+        let Renewal { report: answered_report, .. } = self.last_renewal().await;
+        promises_isolation(&answered_report)
+    }
+
+    /// Withdraws the promise, so that a failure does not roll back what clients have written. Returns when that is
+    /// logged, or when this machine has lost its *grant*, the leader's permission to run the application.
     async fn report_exposure(&self, why: &std::io::Error) {
-        if promises_isolation(&self.heartbeat.report.borrow()) {
+        let next_report_promises = promises_isolation(&self.heartbeat.report.borrow());
+        if next_report_promises {
             tracing::warn!("clients can reach the new release before it has passed: {why}");
             self.heartbeat.update_findings(|findings| findings.can_close_ports = false);
         }
-        // An answer to a report without the promise shows that the log has recorded the exposure.
-        let mut logged =
+        let mut withdrawal_logged =
             pin!(self.heartbeat.until_renewal(|renewal| !promises_isolation(&renewal.report)));
-        while !self.is_lost() && timeout(CHECK_INTERVAL, &mut logged).await.is_err() {}
+        while !self.is_grant_lost()
+            && timeout(CHECK_INTERVAL, &mut withdrawal_logged).await.is_err()
+        {}
     }
 
     /// The addresses from which the guard's own health checks have connected. Those are no clients.
@@ -106,14 +121,14 @@ impl Supervisor<'_> {
         self.probe_sources.borrow().clone()
     }
 
-    /// Tells the local daemon that the application takes no new connections, and installs the firewall unless it is there
-    /// already. A planned stop uses this too.
-    pub(super) async fn close_ports(&self, hold: Hold) -> std::io::Result<()> {
+    /// Installs the firewall unless it is there already, and tells the litefs-py daemon on this machine that the
+    /// application takes no new connections. A planned stop uses this too.
+    pub(super) async fn close_ports(&self, blocked: BlockedTraffic) -> std::io::Result<()> {
         self.heartbeat.update_findings(|findings| findings.has_closed_ports = true);
         self.update_forwarder_draining();
         let mut ports = self.closed_ports.lock().await;
         if ports.is_none() {
-            *ports = Some(ClosedPorts::close(&self.settings, &self.payload, hold).await?);
+            *ports = Some(ClosedPorts::close(&self.settings, &self.payload, blocked).await?);
         }
         Ok(())
     }
@@ -129,8 +144,7 @@ impl Supervisor<'_> {
         *ports = None;
     }
 
-    /// Puts the guard's relays of client connections into draining mode while the ports are closed, as the local daemon
-    /// does with its own relays.
+    /// Puts the forwarder, the guard's TCP proxy for clients, into draining mode while the ports are closed.
     fn update_forwarder_draining(&self) {
         self.forwarder
             .open_requests

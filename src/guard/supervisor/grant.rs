@@ -11,6 +11,14 @@ use crate::heartbeat::Renewal;
 use crate::instance::Instance;
 
 impl Supervisor<'_> {
+    /// Runs `work` unless the grant ends first. It is for the time in which no instance runs.
+    pub(super) fn unless_grant_ends<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> impl Future<Output = Result<T, GrantEnd>> {
+        self.while_granted(None, work)
+    }
+
     /// Runs `work` unless the grant ends first. Meanwhile it passes each renewal on to the watchdog of `instance`, and to
     /// the floating address. `instance` is `None` while nothing runs.
     pub(super) async fn while_granted<T>(
@@ -41,7 +49,7 @@ impl Supervisor<'_> {
     pub(super) fn pass_on_renewal(&self, instance: Option<&Instance>) -> Result<(), GrantEnd> {
         let Some(instance) = instance else { return Ok(()) };
         let Some(until) = self.granted_until() else { return Ok(()) };
-        instance.set_deadline(self.deadline());
+        instance.set_deadline(self.grant_deadline());
         self.update_client_route();
         if self.heartbeat.active_until().is_none() {
             return Ok(());
@@ -61,7 +69,7 @@ impl Supervisor<'_> {
 
     /// The time since boot at which the instance has to be dead, unless the grant is renewed. With `--keep-running`, the
     /// grant never expires by time, and only the leader's answer ends it.
-    pub(super) fn deadline(&self) -> Duration {
+    pub(super) fn grant_deadline(&self) -> Duration {
         match self.granted_until() {
             None => Duration::ZERO,
             Some(_) if self.settings.options.keep_running => Duration::MAX,
@@ -70,13 +78,13 @@ impl Supervisor<'_> {
     }
 
     /// Whether the grant has expired or was revoked.
-    pub(super) fn is_lost(&self) -> bool {
-        since_boot() >= self.deadline()
+    pub(super) fn is_grant_lost(&self) -> bool {
+        since_boot() >= self.grant_deadline()
     }
 
     /// Why the grant has to end now. Returns `None` if it goes on.
     pub(super) fn reason_to_end(&self) -> Option<GrantEnd> {
-        if self.is_lost() {
+        if self.is_grant_lost() {
             return Some(GrantEnd::Lost);
         }
         let is_ending = self.heartbeat.last_answer_says(|answer| answer.is_ending);

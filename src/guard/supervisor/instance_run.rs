@@ -9,6 +9,8 @@
 //! | A restart or a stop was requested | yes | yes |
 //! | It is unhealthy, or its containers were replaced | no | yes |
 //! | It has exited, or the grant is lost | no | no |
+//!
+//! After an unhealthy instance, this machine gives up the grant as failed ([`GrantEnd::Failed`]).
 
 use std::pin::pin;
 use std::time::Duration;
@@ -51,13 +53,14 @@ impl Supervisor<'_> {
         let fulfilled_restart =
             self.heartbeat.renewal.borrow().as_ref().and_then(|renewal| renewal.answer.restart);
         self.heartbeat.update_findings(|findings| findings.restart = fulfilled_restart);
-        let rule_targets = self.prepare_directory().await?;
+        let writable_inodes = self.prepare_directory().await?;
         tracing::info!(epoch = self.epoch, "starting the application");
         let started_ms = unix_ms();
-        // If the application runs on every machine, only the *active* one also runs the services of `--once`. Otherwise
-        // the machine with the grant is always the active one.
+        // If the application runs on every machine, only the *active* one also runs the Compose services that the user has
+        // limited to one machine (`--once`). Otherwise the machine with the grant is always the active one.
         let is_active = self.heartbeat.active_until().is_some();
-        let instance = self.start(if is_active { &Task::Active } else { &Task::Further })?;
+        let instance =
+            self.spawn_watchdog(if is_active { &Task::Active } else { &Task::Secondary })?;
         let monitor = Monitor {
             settings: &self.settings,
             payload: &self.payload,
@@ -76,7 +79,8 @@ impl Supervisor<'_> {
                 ready_since = Some(Instant::now());
             }
         };
-        let watching = self.watch_instance(&monitor, on_readiness, rule_targets, fulfilled_restart);
+        let watching =
+            self.watch_instance(&monitor, on_readiness, writable_inodes, fulfilled_restart);
         let interruption = self.while_granted(Some(&instance), Box::pin(watching)).await;
         // What the monitor has reported about the instance's health is no longer true.
         self.heartbeat.update_findings(|findings| {
@@ -87,17 +91,18 @@ impl Supervisor<'_> {
         self.finish_run(&instance, interruption, ready_for).await
     }
 
-    /// Watches the monitor's instance, and passes signals on to it, until something interrupts it. `rule_targets` are the
+    /// Watches the monitor's instance, and passes signals on to it, until something interrupts it. `writable_inodes` are the
     /// inodes that its Landlock rules let it write.
     async fn watch_instance(
         &self,
         monitor: &Monitor<'_>,
         on_readiness: impl FnMut(Readiness),
-        rule_targets: RuleTargets,
+        writable_inodes: RuleTargets,
         fulfilled_restart: Option<u32>,
     ) -> Interruption {
         let instance = monitor.instance;
         let mut signals = self.signals.subscribe();
+        // The first start of a new release is a *trial*: its checks are stricter, and a firewall keeps clients away.
         let stage = if self.is_new_release() { Stage::Trial } else { Stage::Starting };
         let mut unhealthy = pin!(async {
             // The health checks begin only once the instance's watchdog process starts the application. Before that, a
@@ -107,7 +112,7 @@ impl Supervisor<'_> {
                 Err(_) => "its watchdog has not started it within --start-timeout".to_owned(),
             }
         });
-        let mut remounted = pin!(rule_targets.until_replaced());
+        let mut remounted = pin!(writable_inodes.until_replaced());
         let mut trial_firewall = pin!(self.maintain_trial_firewall());
         let mut replaced = pin!(self.watch_project());
         let asks_for_restart = |renewal: &Renewal| {
@@ -116,13 +121,13 @@ impl Supervisor<'_> {
         // `explain` adds the last write that the sandbox has refused, which may have caused the failure.
         loop {
             tokio::select! {
-                how = instance.exited() => return Interruption::Exited(instance.refusal.explain(how)),
+                how = instance.exited() => return Interruption::Exited(instance.refused_writes.explain(how)),
                 path = &mut remounted => {
                     tracing::info!("starting the application again, so that it can write the new {}", path.display());
                     return Interruption::Restart;
                 }
                 never = &mut trial_firewall => match never {},
-                why = &mut unhealthy => return Interruption::Unhealthy(instance.refusal.explain(why)),
+                why = &mut unhealthy => return Interruption::Unhealthy(instance.refused_writes.explain(why)),
                 _ = self.heartbeat.until_renewal(asks_for_restart) => return Interruption::Restart,
                 why = &mut replaced => return Interruption::Replaced(why),
                 signal = signals.recv() => if let Ok(signal) = signal { instance.signal(signal) },
@@ -172,8 +177,9 @@ impl Supervisor<'_> {
         self.set_readiness(Readiness::NotReady);
         instance.terminate();
         let deadline = Instant::now() + self.payload.stop_timeout(&self.settings, was_ready);
-        while Instant::now() < deadline && !self.is_lost() {
-            instance.set_deadline(self.deadline());
+        while Instant::now() < deadline && !self.is_grant_lost() {
+            // The instance's watchdog process kills it when the grant expires, so renewals are still passed on.
+            instance.set_deadline(self.grant_deadline());
             if timeout(CHECK_INTERVAL, instance.exited()).await.is_ok() {
                 return;
             }
@@ -192,7 +198,7 @@ impl Supervisor<'_> {
             Some(project) if self.payload.takeover_directory.is_some() => project,
             _ => return std::future::pending().await,
         };
-        let restart_readers = async {
+        let restart_other_containers = async {
             if let Err(error) = project.restart_neighbours_that_mount(&self.payload.places).await {
                 tracing::warn!("{error}");
             }
@@ -205,7 +211,7 @@ impl Supervisor<'_> {
             let _ = self.heartbeat.report.subscribe().wait_for(is_ready).await;
             replacements::watch(project, &self.settings).await
         };
-        let ((), why) = tokio::join!(restart_readers, watch);
+        let ((), why) = tokio::join!(restart_other_containers, watch);
         why
     }
 }

@@ -4,14 +4,15 @@
 //! has a *grant*, a permission of the cluster's leader that expires unless it is renewed. The grant's serial number is
 //! its *epoch*. For each grant, the guard creates one [`Supervisor`], which takes these steps:
 //!
-//! 1. It waits until the application can start here ([`preparation`]).
-//! 2. It starts an *instance* (the application's processes), watches it and stops it ([`instance_run`], [`drain`]). It
-//!    starts another one after a crash, for as long as [`Restarts`] allows that.
-//! 3. When the grant ends, it kills what is left, and removes the application's floating IP address.
+//! 1. It waits until the application can start here ([`preparation`]), and runs the command of a new [`release`].
+//! 2. It prepares the [`directory`], starts an *instance* (the application's processes), watches it and stops it
+//!    ([`instance_run`], [`drain`]). It starts another one after a crash, for as long as [`Restarts`] allows that.
+//! 3. When the grant ends, it kills what is left, removes the floating IP address, and opens the ports again.
 //!
 //! All the while it passes the grant's renewals on to the *watchdog*, the process that kills the instance when the grant
 //! expires ([`grant`]). After an update, the new release is *on trial* until it has passed its first health check, and a
 //! [`firewall`] keeps clients from it, so that a failed update can be rolled back without losing their writes.
+//! Clients that come through the [`Forwarder`], the guard's TCP proxy, wait there instead.
 //!
 //! # Rules
 //!
@@ -19,11 +20,13 @@
 //!   and after the processes of earlier instances on that machine are gone. Without this, it reads old data, or an
 //!   orphaned process writes under the new grant.
 
+mod directory;
 mod drain;
 mod firewall;
 mod grant;
 mod instance_run;
 mod preparation;
+mod release;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -96,7 +99,7 @@ pub struct Supervisor<'a> {
     /// The signals that are meant for the application.
     pub signals: &'a broadcast::Sender<Signal>,
     /// The limit of open files that the application gets. `None` leaves the limit as it is.
-    pub open_files: Option<u64>,
+    pub open_files_limit: Option<u64>,
     pub epoch: u64,
     /// The firewall in front of the instance, during a trial or before a planned stop. `None` while the ports are open.
     pub closed_ports: Mutex<Option<ClosedPorts>>,
@@ -114,7 +117,7 @@ impl Supervisor<'_> {
         self.open_ports().await;
         // With `--write-behind`, replies to clients wait at this gate until a quorum has the writes before them. Those
         // that still wait have to fail now.
-        if let Some(gate) = self.forwarder.gate.borrow().as_ref() {
+        if let Some(gate) = self.forwarder.output_gate.borrow().as_ref() {
             gate.end();
         }
         self.heartbeat.update_findings(|findings| findings.trouble = None);
@@ -122,7 +125,8 @@ impl Supervisor<'_> {
             GrantEnd::Requested => {
                 tracing::info!(epoch = self.epoch, "the application has stopped here");
                 // The leader may have requested the stop because clients cannot reach the floating address here. That
-                // is then returned as the failure, so that the status shows it.
+                // is then returned as the failure, so that the status shows it. An application that runs on every machine at
+                // once is exempt.
                 if !self.settings.every_machine {
                     return self.address.and_then(FloatingAddress::obstacle);
                 }
@@ -141,7 +145,7 @@ impl Supervisor<'_> {
 
     /// Prepares the start, and then runs one instance after the other until the grant ends.
     async fn run_instances(&self) -> GrantEnd {
-        if let Err(end) = self.wait_for_preconditions().await {
+        if let Err(end) = self.prepare_first_start().await {
             return end;
         }
         self.set_up_firewall().await;
@@ -183,17 +187,23 @@ impl Supervisor<'_> {
                 .then(|| one_line(&format!("it had to be started again ({how})")));
             self.heartbeat.update_findings(|findings| findings.trouble.clone_from(&last_failure));
             self.set_readiness(Readiness::NotReady);
-            if let Err(end) = self.while_granted(None, sleep(delay)).await {
+            if let Err(end) = self.unless_grant_ends(sleep(delay)).await {
                 return end;
             }
         }
     }
 
     /// Spawns a watchdog that runs `task`.
-    fn start(&self, task: &Task) -> Result<Instance, GrantEnd> {
-        let Self { settings, payload, epoch, open_files, .. } = self;
-        let started =
-            Instance::start(settings, payload, task, *epoch, self.deadline(), *open_files);
+    fn spawn_watchdog(&self, task: &Task) -> Result<Instance, GrantEnd> {
+        let Self { settings, payload, epoch, open_files_limit, .. } = self;
+        let started = Instance::start(
+            settings,
+            payload,
+            task,
+            *epoch,
+            self.grant_deadline(),
+            *open_files_limit,
+        );
         started.map_err(|error| GrantEnd::Failed(format!("it cannot be started: {error}")))
     }
 

@@ -1,10 +1,11 @@
 //! Judges by its files whether a directory that an application can write has data that a failover would leave behind.
 //!
-//! The [`Survey`] calls [`Survey::classify`] for each such directory. The first row that applies decides:
+//! The [`Survey`] calls [`Survey::classify`] for each such directory. A *derived place* is a directory that is
+//! replicated because a unit's settings name it, such as `StateDirectory`. The first row that applies decides:
 //!
 //! | The directory | [`Verdict`] |
 //! |---|---|
-//! | contains a path that is replicated implicitly | `ContainsPlace` |
+//! | contains a derived place | `ContainsPlace`, with its own files (if it is hidden in a home, only the changed ones) |
 //! | is in `/etc`, or is hidden in a home | `Data` if the application has changed a file since its start, or else `Foreign` |
 //! | has no file | `Empty` |
 //! | has backups, or only the installed program | `Unneeded` |
@@ -17,9 +18,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use super::{Survey, WRITE, entries};
+use super::{Survey, Undecided, entries};
 use crate::gaps::is_database;
 use crate::places::is_runtime_file;
+
+/// The bit of a file's mode that lets all users write.
+const OTHERS_WRITE: u32 = 0o002;
 
 /// Other units of a package keep copies of the data here, under the same user, as PostgreSQL's `pg_dump@.service` does.
 const BACKUPS: &str = "/var/backups";
@@ -41,6 +45,20 @@ pub(super) enum Verdict {
     Data,
 }
 
+impl Undecided {
+    /// Files a directory under its verdict.
+    pub(super) fn add(&mut self, directory: &Path, verdict: Verdict) {
+        let set = match verdict {
+            Verdict::ContainsPlace { data_files } => return self.with_data.extend(data_files),
+            Verdict::Foreign => return,
+            Verdict::Empty => &mut self.empty,
+            Verdict::Unneeded => &mut self.unneeded,
+            Verdict::Data => &mut self.with_data,
+        };
+        set.insert(directory.to_owned());
+    }
+}
+
 fn is_changed_after(metadata: &Metadata, time: SystemTime) -> bool {
     metadata.modified().is_ok_and(|changed| changed > time)
 }
@@ -52,13 +70,14 @@ impl Survey<'_> {
         let is_hidden_in_home = self.homes.iter().any(|home| {
             directory.strip_prefix(home).is_ok_and(|it| it.to_string_lossy().starts_with('.'))
         });
-        if self.implicit_places.iter().any(|place| place.starts_with(directory)) {
+        if self.derived_places.iter().any(|place| place.starts_with(directory)) {
             let counts = |_: &Path, file: &Metadata| !is_hidden_in_home || self.has_changed(file);
-            Verdict::ContainsPlace { data_files: self.files_in(directory, &counts) }
+            Verdict::ContainsPlace { data_files: self.candidate_files_in(directory, &counts) }
         } else if directory.starts_with("/etc") || is_hidden_in_home {
-            let has_changed_file = self.has_file(directory, &|_, file| self.has_changed(file));
+            let has_changed_file =
+                self.has_candidate_file(directory, &|_, file| self.has_changed(file));
             if has_changed_file { Verdict::Data } else { Verdict::Foreign }
-        } else if !self.has_data(directory, metadata) {
+        } else if !self.is_nonempty(directory, metadata) {
             Verdict::Empty
         } else if directory.starts_with(BACKUPS) || self.is_installation(directory, metadata) {
             Verdict::Unneeded
@@ -81,17 +100,16 @@ impl Survey<'_> {
             !is_hidden && self.has_changed(metadata)
         };
         self.processes.iter().any(|process| process.working_directory == home)
-            && !self.files_in(home, &is_visible_and_changed).is_empty()
+            && !self.candidate_files_in(home, &is_visible_and_changed).is_empty()
     }
 
-    /// Whether a directory has a file at any depth. If anybody can write there, only the files of the application's own
-    /// users count.
-    pub(super) fn has_data(&self, directory: &Path, metadata: &Metadata) -> bool {
-        // `WRITE`, not shifted, is the bit for "others".
-        let is_public = metadata.mode() & WRITE != 0
+    /// Whether a directory has a file at any depth. In one that is open to all users and not the application's, only the
+    /// application's own files count. For one that runs as root, all count, because root owns files of any program.
+    pub(super) fn is_nonempty(&self, directory: &Path, metadata: &Metadata) -> bool {
+        let is_public = metadata.mode() & OTHERS_WRITE != 0
             && !self.identity.owns(metadata)
-            && !self.identity.uids.is_empty();
-        self.has_file(directory, &|_, file| !is_public || self.identity.owns(file))
+            && !self.identity.non_root_uids.is_empty();
+        self.has_candidate_file(directory, &|_, file| !is_public || self.identity.owns(file))
     }
 
     /// Whether a directory has the application's program, no database, and nothing that was written after the
@@ -104,14 +122,14 @@ impl Survey<'_> {
         // directory was created, whichever came first.
         let installed = self.started.min(created + INSTALLATION_TIME);
         programs.any(|program| program.starts_with(directory))
-            && !self.has_file(directory, &|path, file| {
+            && !self.has_candidate_file(directory, &|path, file| {
                 is_changed_after(file, installed) || is_database(path)
             })
     }
 
     /// Whether this is a regular file that needs a decision, is no log or PID file, and passes `filter`.
-    fn is_data_file(&self, file: &Path, filter: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
-        self.is_in_scope(file)
+    fn is_candidate_file(&self, file: &Path, filter: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
+        self.needs_decision(file)
             && !is_runtime_file(file)
             && file
                 .symlink_metadata()
@@ -119,25 +137,29 @@ impl Survey<'_> {
     }
 
     /// The files right in a directory that pass `filter`.
-    pub(super) fn files_in(
+    pub(super) fn candidate_files_in(
         &self,
         directory: &Path,
         filter: &dyn Fn(&Path, &Metadata) -> bool,
     ) -> Vec<PathBuf> {
         let paths = entries(directory).map(|(path, _)| path);
-        paths.filter(|path| self.is_data_file(path, filter)).collect()
+        paths.filter(|path| self.is_candidate_file(path, filter)).collect()
     }
 
-    /// Whether there is a [data file](Self::is_data_file) at any depth. `__pycache__` is left out, because Python compiles
-    /// its modules again where they are missing (PEP 3147).
-    fn has_file(&self, directory: &Path, filter: &dyn Fn(&Path, &Metadata) -> bool) -> bool {
+    /// Whether there is a [candidate file](Self::is_candidate_file) at any depth. `__pycache__` is left out, because Python
+    /// compiles its modules again where they are missing (PEP 3147).
+    fn has_candidate_file(
+        &self,
+        directory: &Path,
+        filter: &dyn Fn(&Path, &Metadata) -> bool,
+    ) -> bool {
         entries(directory).any(|(path, kind)| {
             if kind.is_dir() {
-                self.is_in_scope(&path)
+                self.needs_decision(&path)
                     && !path.ends_with("__pycache__")
-                    && self.has_file(&path, filter)
+                    && self.has_candidate_file(&path, filter)
             } else {
-                self.is_data_file(&path, filter)
+                self.is_candidate_file(&path, filter)
             }
         })
     }

@@ -20,7 +20,7 @@ const ACL_GROUP: u16 = 8;
 /// about an application.
 #[derive(Debug, Clone, Default)]
 pub struct Identity {
-    pub uids: BTreeSet<u32>,
+    pub non_root_uids: BTreeSet<u32>,
     gids: BTreeSet<u32>,
 }
 
@@ -31,7 +31,7 @@ impl Identity {
         let named = users.iter().map(|it| (it.uid, it.gid, &it.groups));
         let mut identity = Self::default();
         for (uid, gid, groups) in running.chain(named).filter(|(uid, ..)| *uid != 0) {
-            identity.uids.insert(uid);
+            identity.non_root_uids.insert(uid);
             identity.gids.extend(groups.iter().chain([&gid]).filter(|gid| **gid != 0));
         }
         identity
@@ -39,7 +39,7 @@ impl Identity {
 
     /// Whether one of its users owns the file.
     pub fn owns(&self, metadata: &Metadata) -> bool {
-        self.uids.contains(&metadata.uid())
+        self.non_root_uids.contains(&metadata.uid())
     }
 
     /// Whether one of its users has a `right` ([`SEARCH`] or [`WRITE`]) as the owner, through a group or through an access
@@ -65,7 +65,7 @@ impl Identity {
         list.get(4..len).unwrap_or_default().as_chunks::<8>().0.iter().any(|entry| {
             let [tag_0, tag_1, rights, _, number @ ..] = *entry;
             let numbers = match u16::from_le_bytes([tag_0, tag_1]) {
-                ACL_USER => &self.uids,
+                ACL_USER => &self.non_root_uids,
                 ACL_GROUP => &self.gids,
                 _ => return false,
             };

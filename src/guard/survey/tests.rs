@@ -55,7 +55,7 @@ fn each_directory_that_its_user_can_write_is_found() {
     let top = top.path();
     let processes = [process(OWN)];
     let survey = Survey::skipping(&processes, &[], vec![top.join("local")]);
-    let found = survey.search(&[top], &[], &|_| true);
+    let found = survey.search(&[top], &[]);
     assert_eq!(names(top, &found.with_data), ["of-group", "owned", "sessions"]);
     assert_eq!(names(top, &found.empty), ["logs", "public"]);
 
@@ -77,8 +77,7 @@ fn an_access_control_list_counts() {
     let list = [&[2, 0, 0, 0], entries.as_flattened().as_flattened()].concat();
     let flags = rustix::fs::XattrFlags::empty();
     rustix::fs::setxattr(top.join("shared"), "system.posix_acl_access", &list, flags).unwrap();
-    let found =
-        |uid| Survey::skipping(&[process(uid)], &[], Vec::new()).search(&[top], &[], &|_| true);
+    let found = |uid| Survey::skipping(&[process(uid)], &[], Vec::new()).search(&[top], &[]);
     assert_eq!(names(top, &found(OWN).with_data), ["shared"]);
     assert_eq!(found(OTHER), Undecided::default());
 }
@@ -95,7 +94,7 @@ fn the_working_directory_of_root_needs_a_decision_unless_it_has_only_the_program
         started: Some(started),
         ..process(0)
     }];
-    let look = || Survey::skipping(&processes, &[], Vec::new()).search(&[top], &[], &|_| true);
+    let look = || Survey::skipping(&processes, &[], Vec::new()).search(&[top], &[]);
     assert_eq!(look(), Undecided { unneeded: [top.join("app")].into(), ..Undecided::default() });
     let upload = fs::File::create(top.join("app/upload")).unwrap();
     upload.set_modified(started + Duration::from_secs(1)).unwrap();
@@ -115,8 +114,8 @@ fn no_directory_above_a_derived_place_is_offered() {
     let top = top.path();
     let processes = [process(OWN)];
     let mut survey = Survey::skipping(&processes, &[], vec![top.join("wiki/state")]);
-    survey.implicit_places.clone_from(&survey.skipped);
-    let found = survey.search(&[top], &[], &|_| true);
+    survey.derived_places.clone_from(&survey.skipped);
+    let found = survey.search(&[top], &[]);
     assert_eq!(names(top, &found.with_data), ["wiki/key", "wiki/uploads"]);
 }
 
@@ -125,8 +124,8 @@ fn a_directory_with_the_name_of_the_application_counts_although_only_others_writ
     let top = tree(&[("player/", 0, 0, 0o755), ("player/song", 0, 0, 0o644)]);
     let (top, processes) = (top.path(), [process(OWN)]);
     let survey = Survey::skipping(&processes, &[], Vec::new());
-    assert_eq!(survey.search(&[top], &[], &|_| true), Undecided::default());
-    let found = survey.search(&[top], &[top.join("player")], &|_| true);
+    assert_eq!(survey.search(&[top], &[]), Undecided::default());
+    let found = survey.search(&[top], &[top.join("player")]);
     assert_eq!(names(top, &found.with_data), ["player"]);
 }
 
@@ -144,7 +143,7 @@ fn a_home_is_a_place_if_a_process_works_there_and_has_saved_a_file() {
             [Process { working_directory: working_directory.into(), started, ..process(OWN) }];
         let mut survey = Survey::skipping(&processes, &[], Vec::new());
         survey.homes = vec![home.clone()];
-        names(top, &survey.search(&[top], &[], &|_| true).with_data)
+        names(top, &survey.search(&[top], &[]).with_data)
     };
     assert_eq!(found(&home), ["ada"]);
     assert!(found(Path::new("/")).is_empty());

@@ -6,7 +6,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::unit::{Properties, first_path_of, split_unit_list};
+use super::properties::{Properties, first_path_of, split_unit_list};
 use super::units::Units;
 use crate::accounts::User;
 use crate::error::GuardError;
@@ -18,10 +18,13 @@ pub(super) const PROPERTIES: &str = "StateDirectory,ConfigurationDirectory,Dynam
 
 /// The directories that hold a service's state, and the others that it may write. `is_its_own` says whether a directory
 /// belongs to the service's user.
-fn directories(properties: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [Vec<PathBuf>; 2] {
+fn state_and_other_writable(
+    properties: &Properties,
+    is_its_own: impl Fn(&Path) -> bool,
+) -> [Vec<PathBuf>; 2] {
     let named = split_unit_list(properties.get("StateDirectory"));
     let mut state = properties.state_directories();
-    // With a dynamic user, this is a link to the private directory.
+    // With a dynamic user, `/var/lib/NAME` is a link to the state in `/var/lib/private/NAME`, and counts as state too.
     let is_state = |path: &Path| {
         named.iter().any(|one| path.starts_with(Path::new("/var/lib").join(first_path_of(one))))
     };
@@ -44,7 +47,8 @@ fn directories(properties: &Properties, is_its_own: impl Fn(&Path) -> bool) -> [
 pub(super) fn own_writable(properties: &Properties) -> Vec<PathBuf> {
     let settings = split_unit_list(properties.get("ConfigurationDirectory"));
     let settings = settings.iter().map(|name| Path::new("/etc").join(first_path_of(name)));
-    directories(properties, |_| false).into_iter().flatten().chain(settings).collect()
+    // The working directory is not writable merely because the user owns it, so no owner is tested.
+    state_and_other_writable(properties, |_| false).into_iter().flatten().chain(settings).collect()
 }
 
 /// Creates what packages expect below a directory (`tmpfiles.d(5)`). At boot, their rules reach only the local disk.
@@ -64,18 +68,22 @@ pub fn derive_places(
     let mut state = Vec::new();
     let mut writable = Vec::new();
     for unit in units.all().filter(|unit| unit.is_service()) {
+        // These are the unit's own settings, without the additions of the guard's drop-in.
         let properties =
             unit.show_unconfined(PROPERTIES).map_err(|error| unit.failure(error.to_string()))?;
         let uid = User::named(properties.get("User")).map_or(0, |user| user.uid);
         let is_its_own = |path: &Path| uid != 0 && path.metadata().is_ok_and(|it| it.uid() == uid);
-        let [its_state, its_writable] = directories(&properties, is_its_own);
+        let [its_state, its_writable] = state_and_other_writable(&properties, is_its_own);
         state.extend(its_state);
         writable.extend(its_writable);
     }
-    let is_undecided = |path: &PathBuf| !choices.is_local(path) && !path.starts_with(mount);
-    state.retain(is_undecided);
+    let is_neither_local_nor_on_mount =
+        |path: &PathBuf| !choices.is_local(path) && !path.starts_with(mount);
+    state.retain(is_neither_local_nor_on_mount);
     let is_covered = |path: &Path| state.iter().any(|it| path.starts_with(it));
-    writable.retain(|path| is_undecided(path) && !is_covered(path) && !choices.is_replicated(path));
+    writable.retain(|path| {
+        is_neither_local_nor_on_mount(path) && !is_covered(path) && !choices.is_replicated(path)
+    });
     refuse_undecided(&units.main.0, writable.into_iter().collect())?;
     Ok(state.iter().map(|path| Place::from_host_path(path)).collect())
 }
@@ -87,7 +95,9 @@ mod tests {
     fn derived(properties: &[(&str, &str)]) -> [Vec<PathBuf>; 2] {
         let properties =
             properties.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        directories(&Properties(properties.collect()), |path| !path.starts_with("/usr"))
+        state_and_other_writable(&Properties(properties.collect()), |path| {
+            !path.starts_with("/usr")
+        })
     }
 
     fn paths<const N: usize>(all: [&str; N]) -> Vec<PathBuf> {

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::Units;
-use super::unit::{Unit, first_path_of, split_unit_list, systemctl};
+use super::properties::{first_path_of, split_unit_list};
+use super::unit::{Unit, systemctl};
 use crate::accounts::User;
 
 /// The units in which systemd prints a time, with their seconds (`systemd.time(7)`).
@@ -35,6 +36,7 @@ fn parse_timespan(text: &str) -> Duration {
 
 impl Units {
     /// The user of the main service. Returns `None` if systemd makes one up for each start.
+    // RENAME user -> main_user
     pub fn user(&self) -> Option<User> {
         let properties = self.main.show("User,DynamicUser").ok()?;
         if properties.get("DynamicUser") == "yes" {
@@ -46,6 +48,7 @@ impl Units {
     }
 
     /// The users that the services name.
+    // RENAME users -> named_users
     pub fn users(&self) -> Vec<User> {
         let names =
             self.all().filter_map(|unit| Some(unit.show("User").ok()?.get("User").to_owned()));

@@ -6,7 +6,8 @@ use std::fs;
 use std::io;
 use std::process::Command;
 
-use super::unit::{Unit, split_unit_list, systemctl};
+use super::properties::split_unit_list;
+use super::unit::{Unit, systemctl};
 
 /// The values of environment variables, by their names.
 type Variables = BTreeMap<String, String>;

@@ -4,9 +4,9 @@
 //! to replicate: those with files that the processes are writing, and those that belong to the application's user. It
 //! never proposes a directory that other programs share, such as a whole home or `/var/lib`.
 //!
-//! [`Evidence::propose`] is the entry point. It takes the paths from [`Evidence::written`] and [`Evidence::owned`], and
-//! widens each to the application's whole directory with [`Evidence::directory_of`]. For example, an open
-//! `/var/lib/wiki/db/pages.db` leads to `/var/lib/wiki`.
+//! [`Evidence::propose`] is the entry point. It takes the paths from [`Evidence::written`] and
+//! [`Evidence::likely_data_directories`], and widens each to the application's whole directory with
+//! [`Evidence::directory_of`]. For example, an open `/var/lib/wiki/db/pages.db` leads to `/var/lib/wiki`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -82,8 +82,8 @@ impl Evidence<'_> {
         self.processes.iter().any(|process| process.program.starts_with(directory))
     }
 
-    /// Goes up from the path's directory while the directories belong to a system user of the application, and do not
-    /// have its executable.
+    /// Goes up from the path's directory while the directories belong to a system user (uid 1 to 999) of the application,
+    /// and do not have its executable.
     fn outermost_of_system_user(&self, path: &Path) -> Option<PathBuf> {
         let innermost = if path.is_dir() { path } else { path.parent()? };
         let is_private = |ancestor: &&Path| {
@@ -128,9 +128,10 @@ impl Evidence<'_> {
         self.processes.iter().flat_map(|process| &process.written).filter(is_data).collect()
     }
 
-    /// The directories that the application seems to write at other times, because they belong to its user.
-    fn owned(&self) -> Vec<PathBuf> {
+    /// The directories that the application seems to write at other times, because it owns them or works in them.
+    fn likely_data_directories(&self) -> Vec<PathBuf> {
         let users = Accounts::users();
+        // `translatable` leaves out root, nobody and systemd's dynamic users.
         let accounts: Vec<_> =
             self.uids.iter().filter_map(|uid| users.translatable(*uid)).collect();
         let homes: Vec<&Path> = accounts.iter().map(|account| account.home.as_path()).collect();
@@ -161,8 +162,8 @@ impl Evidence<'_> {
         directories
     }
 
-    /// A user that a package has created, unlike `www-data`, serves one application. So each directory of that user
-    /// counts, whatever its name, if it is in `/var/lib`, or in the arguments or variables of a process.
+    /// A user that a package has created (uid 100 to 999), unlike `www-data`, serves one application. So each directory of
+    /// that user counts, whatever its name, if it is in `/var/lib`, or in the arguments or variables of a process.
     fn owned_by_package_user(&self, uid: u32) -> Vec<PathBuf> {
         // The suffix marks the old copy that litefs-py keeps of a directory which is replicated already.
         let belongs_to_account = |path: &PathBuf| {
@@ -230,7 +231,8 @@ impl Evidence<'_> {
                 .chain(&choices.local)
                 .any(|chosen| chosen.starts_with(directory))
         };
-        let owned = self.owned().into_iter().filter_map(|path| self.directory_of(&path));
+        let owned =
+            self.likely_data_directories().into_iter().filter_map(|path| self.directory_of(&path));
         proposed.extend(owned.filter(|path| is_undecided(path) && has_no_decided_part(path)));
         proposed
     }

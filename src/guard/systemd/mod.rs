@@ -9,12 +9,14 @@
 //! [`software`] compares their packages and configuration files between the machines. [`environment`] gives other
 //! commands a service's variables.
 
+mod boot;
 mod directories;
 mod discovery;
 mod dpkg_hook;
 mod environment;
 mod evidence;
 mod ownership;
+mod properties;
 pub mod sandbox;
 pub mod software;
 mod unit;
@@ -22,8 +24,9 @@ mod units;
 
 pub use directories::{create_tmpfiles, derive_places};
 pub use evidence::Evidence;
+pub use properties::split_unit_list;
 pub use unit::{
     DropInPersistence, PERMITS, Unit, is_permitted, quote_unit_argument, quote_unit_setting,
-    split_unit_list, systemctl, write_unit_file,
+    systemctl, write_unit_file,
 };
 pub use units::Units;

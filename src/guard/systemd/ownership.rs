@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
 use super::Units;
-use super::unit::Properties;
+use super::properties::Properties;
 use crate::accounts::User;
 use crate::owners;
 use crate::places::HOST_DIRECTORY;

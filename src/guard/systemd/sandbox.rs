@@ -5,14 +5,15 @@
 //! chosen to leave local, and common directories such as `/tmp`. This is the service's *confinement*.
 //!
 //! The drop-in only adds to the lists `ReadOnlyPaths` and `ReadWritePaths`, so it replaces no setting of the unit.
-//! [`Unit::show_unconfined`] subtracts the additions again, to find the unit's own settings.
+//! [`Unit::show_unconfined`] subtracts the added writable paths again, to find the unit's own settings.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::directories::{PROPERTIES, own_writable};
-use super::unit::{Properties, WRITES_DROP_IN, quote_unit_setting, split_unit_list};
+use super::properties::{Properties, split_unit_list};
+use super::unit::{WRITES_DROP_IN, quote_unit_setting};
 use super::{DropInPersistence, Unit, Units};
 use crate::confinement::Writable;
 
@@ -36,7 +37,7 @@ fn drop_in_text(properties: &Properties, writable: &Writable) -> String {
     for path in paths_to_make_read_only(properties, writable) {
         text += &line("ReadOnlyPaths", "-", &path);
     }
-    for path in writable.common.iter().filter(|path| may_open_common_path(properties, path)) {
+    for path in writable.common.iter().filter(|path| may_make_writable(properties, path)) {
         text += &line("ReadWritePaths", "-+", path);
     }
     for path in writable.replicated.iter().chain(&writable.local) {
@@ -61,7 +62,7 @@ fn paths_to_make_read_only(properties: &Properties, writable: &Writable) -> Vec<
 }
 
 /// Whether a common directory can be made writable without loosening the unit's own sandbox.
-fn may_open_common_path(properties: &Properties, path: &Path) -> bool {
+fn may_make_writable(properties: &Properties, path: &Path) -> bool {
     let is_strict =
         properties.get("ProtectSystem") == "strict" || properties.get("DynamicUser") == "yes";
     let is_in_home = HOMES.iter().any(|home| path.starts_with(home));

@@ -3,10 +3,9 @@
 //! An application may run only on the machine that has the cluster's *grant*, a lease which that machine's *guard* (the
 //! supervising process) keeps renewing. During the grant, the guard's watchdog keeps a *permit* for each unit: a file
 //! with the time at which the lease ends. The drop-in makes every start check that file, so neither a boot,
-//! `Restart=always` nor `systemctl start` starts the unit without the grant. All functions here block the calling
-//! thread.
+//! `Restart=always` nor `systemctl start` starts the unit without the grant. A second drop-in, which
+//! [`sandbox`](super::sandbox) writes, limits where a service can write. All functions here block the calling thread.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,11 +14,11 @@ use std::time::Duration;
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
+use super::properties::Properties;
 use crate::cgroup;
 use crate::clock::since_boot;
 use crate::error::GuardError;
 use crate::tool;
-use crate::usual_paths::PRIVATE_STATE;
 use litefs_py_base::procfs::own_program;
 
 /// The directory of the permits. Like [`RUNTIME_UNIT_DIRECTORY`], it is emptied at a reboot.
@@ -31,21 +30,6 @@ const LASTING_UNIT_DIRECTORY: &str = "/etc/systemd/system";
 pub const PERMIT_DROP_IN: &str = "litefs-py.conf";
 /// The name of the drop-in that limits where a service can write.
 pub const WRITES_DROP_IN: &str = "litefs-py-writes.conf";
-
-/// The targets that are reached at a boot. A unit that one of these wants starts at boot (`systemd.special(7)`).
-const BOOT_TARGETS: [&str; 11] = [
-    "sysinit.target",
-    "basic.target",
-    "multi-user.target",
-    "graphical.target",
-    "default.target",
-    "network.target",
-    "network-online.target",
-    "timers.target",
-    "sockets.target",
-    "paths.target",
-    "litefs-py.target",
-];
 
 /// How long the drop-in of a unit stays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -171,8 +155,8 @@ impl Unit {
     /// Fails if the unit does not exist, or cannot be guarded with this `persistence`. A reboot removes a drop-in that lasts
     /// `UntilReboot`, so a unit that starts at boot would then run without a permit, and is refused.
     pub fn check(&self, persistence: DropInPersistence) -> Result<(), GuardError> {
-        let unreachable = |error| self.failure(format!("{error}; --unit needs a running systemd"));
-        if self.show("LoadState").map_err(unreachable)?.get("LoadState") != "loaded" {
+        let no_systemd = |error| self.failure(format!("{error}; --unit needs a running systemd"));
+        if self.show("LoadState").map_err(no_systemd)?.get("LoadState") != "loaded" {
             return Err(self.failure("it is missing or masked; install it on this machine".into()));
         }
         if persistence == DropInPersistence::Lasting
@@ -183,8 +167,8 @@ impl Unit {
             );
             return Err(self.failure(why));
         }
-        match self.unit_to_disable().map_err(unreachable)? {
-            // On NixOS, the litefs-py module installs a lasting drop-in itself, which guards the unit at boot too.
+        match self.boot_starter().map_err(no_systemd)? {
+            // Only a lasting drop-in guards the unit at boot. On NixOS, the litefs-py module has installed one itself.
             Some(starter)
                 if persistence == DropInPersistence::UntilReboot && !self.has_lasting_drop_in() =>
             {
@@ -192,48 +176,6 @@ impl Unit {
             }
             _ => Ok(()),
         }
-    }
-
-    /// The unit that has to be disabled so that this one does not start at boot: itself, or a target that wants it.
-    /// Returns `None` if it does not start at boot.
-    pub fn unit_to_disable(&self) -> io::Result<Option<Self>> {
-        self.find_unit_to_disable(&mut Vec::new())
-    }
-
-    /// `seen` has the targets that the search has visited.
-    fn find_unit_to_disable(&self, seen: &mut Vec<String>) -> io::Result<Option<Self>> {
-        for target in self.wanted_by()?.into_iter().filter(Self::is_target) {
-            // A target is taken to start at boot if it is a known one, or if a unit other than a target pulls it in, as
-            // services do with network-online.target.
-            if BOOT_TARGETS.contains(&target.0.as_str())
-                || target.wanted_by()?.iter().any(|unit| !unit.is_target())
-            {
-                return Ok(Some(self.clone()));
-            }
-            // Only other targets want this target, if anything does. So ask whether it starts at boot in turn.
-            if !seen.contains(&target.0) {
-                seen.push(target.0.clone());
-                if let Some(starter) = target.find_unit_to_disable(seen)? {
-                    return Ok(Some(starter));
-                }
-            }
-        }
-        Ok(None)
-    }
-
-    fn is_target(&self) -> bool {
-        self.0.rsplit('.').next() == Some("target")
-    }
-
-    /// The units that want or require this one.
-    fn wanted_by(&self) -> io::Result<Vec<Self>> {
-        let properties = self.show("WantedBy,RequiredBy")?;
-        Ok(properties
-            .0
-            .values()
-            .flat_map(|names| names.split_whitespace())
-            .map(|name| Self(name.to_owned()))
-            .collect())
     }
 
     /// Writes the drop-in that checks the permit. It takes effect at the next reload of systemd.
@@ -250,8 +192,8 @@ impl Unit {
         let mut text = if self.is_service() {
             let program = quote_unit_argument(&program);
             let permit = quote_unit_argument(&permit);
-            // A lasting drop-in is removed together with the application. The other kind may stay until the next reboot,
-            // so `--until-forgotten` lets the unit start without a permit once the application has left the cluster.
+            // With `--application`, the check also waits for a new release's firewall, and records the packages' versions. A
+            // drop-in in `/run` may outlast its application, so `--until-forgotten` lets the unit start without a permit then.
             let option = match persistence {
                 DropInPersistence::Lasting => format!(" --application={application}"),
                 DropInPersistence::UntilReboot => format!(" --until-forgotten={application}"),
@@ -262,7 +204,7 @@ impl Unit {
         } else {
             format!("[Unit]\nConditionPathExists={}\n", permit.to_string_lossy().replace('%', "%%"))
         };
-        // A service with a root directory of its own has to see the permits and this program there.
+        // A service with a root directory of its own has to see the permits and this program there. No other unit has one.
         if !self.show("RootDirectory,RootImage")?.0.values().all(String::is_empty) {
             text = format!("{text}BindReadOnlyPaths=-{PERMITS} {}\n", quote_unit_setting(&program));
         }
@@ -332,54 +274,6 @@ impl Unit {
         // It may be missing.
         let _ = fs::remove_file(self.permit_path());
     }
-}
-
-/// Some properties of a unit, as `systemctl show` prints them (`org.freedesktop.systemd1(5)`).
-pub struct Properties(pub(super) BTreeMap<String, String>);
-
-impl Properties {
-    /// The value of a property. It is empty if the unit has no such property.
-    pub fn get(&self, name: &str) -> &str {
-        self.0.get(name).map_or("", String::as_str)
-    }
-
-    /// The absolute paths of `StateDirectory`.
-    pub(super) fn state_directories(&self) -> Vec<PathBuf> {
-        let base = if self.get("DynamicUser") == "yes" { PRIVATE_STATE } else { "/var/lib" };
-        split_unit_list(self.get("StateDirectory"))
-            .iter()
-            .map(|one| Path::new(base).join(first_path_of(one)))
-            .collect()
-    }
-
-    pub(super) fn working_directory(&self) -> &Path {
-        first_path_of(self.get("WorkingDirectory"))
-    }
-}
-
-/// Splits a list as `systemctl show` prints it, which quotes a word that has spaces. A backslash escapes the next
-/// character.
-pub fn split_unit_list(list: &str) -> Vec<String> {
-    let mut words = Vec::new();
-    let mut word = String::new();
-    let mut is_quoted = false;
-    let mut characters = list.chars();
-    while let Some(character) = characters.next() {
-        match character {
-            '"' => is_quoted = !is_quoted,
-            ' ' if !is_quoted => words.push(std::mem::take(&mut word)),
-            '\\' => word.extend(characters.next()),
-            other => word.push(other),
-        }
-    }
-    words.push(word);
-    words.retain(|word| !word.is_empty());
-    words
-}
-
-/// The first path of an entry such as `-/srv/a:/a:rbind`.
-pub(super) fn first_path_of(entry: &str) -> &Path {
-    entry.trim_start_matches(['-', '+', '!']).split(':').next().unwrap_or_default().as_ref()
 }
 
 #[cfg(test)]

@@ -78,9 +78,9 @@ impl Units {
         let units: Vec<_> = units.iter().filter(|unit| unit.has_lasting_drop_in()).collect();
         for unit in &units {
             // Several units may have to be disabled. One that is found again after its disabling would loop for ever.
-            while let Some(starter) = unit.unit_to_disable()? {
+            while let Some(starter) = unit.boot_starter()? {
                 systemctl(&["disable", "--", &starter.0])?;
-                if unit.unit_to_disable()?.as_ref() == Some(&starter) {
+                if unit.boot_starter()?.as_ref() == Some(&starter) {
                     let why = format!("{} still starts at boot; remove what starts it", starter.0);
                     return Err(io::Error::other(why));
                 }
@@ -138,18 +138,20 @@ impl Units {
     pub fn main_state(&self) -> io::Result<MainState> {
         let properties = self.main.show("ActiveState,SubState,MainPID,NRestarts")?;
         let state = properties.get("ActiveState");
-        let is_restarting = properties.get("SubState").contains("auto-restart");
+        let is_restarting_after_crash = properties.get("SubState").contains("auto-restart");
         let text = format!("{} is {state}", self.main.0);
         Ok(MainState {
             condition: match state {
                 "active" | "reloading" | "refreshing" => Condition::Up,
                 // A start or a stop is under way. While systemd restarts the service after a crash, it is down instead.
-                "activating" | "deactivating" if !is_restarting => Condition::Restarting(text),
+                "activating" | "deactivating" if !is_restarting_after_crash => {
+                    Condition::Restarting(text)
+                }
                 _ => Condition::Down(text),
             },
             pid: properties.get("MainPID").parse().unwrap_or(0),
             restarts: properties.get("NRestarts").parse().unwrap_or(0),
-            has_crashed: is_restarting || state == "failed",
+            has_crashed: is_restarting_after_crash || state == "failed",
             is_inactive: state == "inactive",
         })
     }
@@ -190,9 +192,10 @@ impl Units {
         )))
     }
 
-    /// For each unit that starts at boot, the first [unit to disable](Unit::unit_to_disable) against that.
+    /// The enabled units that make these start at boot, one for each.
+    // RENAME starters -> boot_starters
     pub fn starters(&self) -> io::Result<BTreeSet<String>> {
-        let starters = self.all().map(Unit::unit_to_disable).collect::<io::Result<Vec<_>>>()?;
+        let starters = self.all().map(Unit::boot_starter).collect::<io::Result<Vec<_>>>()?;
         Ok(starters.into_iter().flatten().map(|starter| starter.0).collect())
     }
 

@@ -1,8 +1,9 @@
 //! One *usual path*, at which an application expects its data, after litefs-py has taken it over on this machine.
 //!
 //! The machine's own files are *set aside* by renaming them. While the application runs elsewhere, the path has a
-//! *cover*, a mount that makes every access fail. While it runs here, the replicated data is mounted on top of that.
-//! For an ordinary directory or file, both mounts are at the path itself. A Docker volume has two mount points instead:
+//! *cover*, a mount that makes every access fail. While it runs here, [`UsualPaths`](super::UsualPaths) bind-mounts the
+//! replicated data on top of that. For an ordinary directory or file, both mounts are at the path itself. A Docker volume
+//! has two mount points instead:
 //!
 //! ```text
 //! /var/lib/litefs-py-volumes/NAME            the data, or a cover
@@ -49,19 +50,19 @@ pub struct ManagedPath {
     /// at a mount point. They then stay beneath the cover.
     #[serde(rename = "aside")]
     pub set_aside_at: Option<PathBuf>,
-    /// Whether [`Self::set_aside`] has finished. The entry is stored with false first, so that an interrupted attempt
-    /// is repeated.
+    /// The caller sets this when [`Self::set_aside`] has finished. The entry is stored with false first, so that an
+    /// interrupted attempt is repeated.
     pub is_complete: bool,
 }
 
-/// One path at which a place is shown.
+/// One path at which the data is mounted.
 pub struct MountPoint {
     pub point: PathBuf,
     pub is_read_only: bool,
 }
 
 impl ManagedPath {
-    /// Whether this is the usual path of that place.
+    /// Whether this entry describes that [`Place`], a replicated directory or file of the application.
     pub fn is_for(&self, place: &Place) -> bool {
         self.path_on_mount == place.path_on_mount
             && place.usual_path.as_ref() == Some(&self.usual_path)
@@ -87,7 +88,7 @@ impl ManagedPath {
         // If the new name exists, an interrupted attempt has done the rename already.
         if let Some(aside) = self.set_aside_at.as_ref().filter(|aside| !aside.exists()) {
             match fs::rename(&self.resolved, aside) {
-                // An overlay cannot rename a directory of its lower layer (`Documentation/filesystems/overlayfs.rst`).
+                // overlayfs cannot rename a directory of its lower layer (`Documentation/filesystems/overlayfs.rst`).
                 Err(error)
                     if error.kind() == io::ErrorKind::CrossesDevices && self.volume.is_none() =>
                 {
@@ -101,8 +102,8 @@ impl ManagedPath {
             && let Some(aside) = &self.set_aside_at
             && let Ok(metadata) = aside.metadata()
         {
-            // A package's scripts see this empty mount point while the cover is lifted, and expect the usual owner and
-            // mode. A Docker volume needs none, because `cover` puts a link there.
+            // The cover is lifted while dpkg runs. A package's scripts then see this empty mount point, and expect the
+            // usual owner and mode. A Docker volume needs none, because `cover` puts a link there.
             create_mount_point(&self.resolved, self.is_file)?;
             chown(&self.resolved, Some(metadata.uid()), Some(metadata.gid()))?;
             fs::set_permissions(&self.resolved, metadata.permissions())?;
@@ -124,7 +125,7 @@ impl ManagedPath {
         Ok(())
     }
 
-    /// Undoes [`Self::cover`], and also removes the binds.
+    /// Undoes [`Self::cover`], and also unmounts the data.
     pub fn uncover(&self) -> io::Result<()> {
         for MountPoint { point, .. } in self.points() {
             unmount_all(&point, |it| is_bind(it) || is_cover(it));

@@ -3,7 +3,7 @@
 //! Each directory or file that is kept on the replicated mount is a [`Place`]. Before a start, the process that
 //! supervises the application (its *guard*) bind-mounts the place at its usual path on the host. So a service keeps its
 //! whole sandbox, and other programs see the data too. For an application that was started by hand, that is all
-//! ([`bind_without_cover`]).
+//! ([`bind_over_own_files`]).
 //!
 //! For an application that `litefs-py app add` has taken over, [`UsualPaths`] does more, on each machine:
 //!
@@ -64,13 +64,13 @@ pub struct UsualPaths {
 
 /// Shows a place from the application's directory `data` at its usual path, and hides what the machine has there. This
 /// is all that happens to the paths of an application that has no [`UsualPaths`].
-pub fn bind_without_cover(place: &Place, data: &Path) -> io::Result<()> {
+pub fn bind_over_own_files(place: &Place, data: &Path) -> io::Result<()> {
     let Some(point) = place.usual_path.as_deref().and_then(resolve) else { return Ok(()) };
     bind_at(&join(data, &place.path_on_mount), &point, place.is_file)
 }
 
-/// Undoes [`bind_without_cover`].
-pub fn unbind_without_cover(place: &Place) {
+/// Undoes [`bind_over_own_files`].
+pub fn unbind_from_own_files(place: &Place) {
     if let Some(point) = place.usual_path.as_deref().and_then(resolve) {
         unmount_all(&point, is_bind);
     }

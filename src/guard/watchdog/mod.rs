@@ -9,6 +9,9 @@
 //! always a deadline, and writes back each [`WatchdogEvent`]. This file keeps the deadline. The modules [`command`],
 //! [`units`] and [`project`] each run one kind of application, and carry out the other orders.
 //!
+//! The [`Task`] is the application itself, or the *release command*, such as a migration, that precedes a new release.
+//! If a sandbox limits where the instance can write, the watchdog also reports each write that it refuses.
+//!
 //! # Rules
 //!
 //! - **An instance does not outlive its lease.** A quorum confirms each renewal. The guard trusts it for the lease time
@@ -69,9 +72,10 @@ pub async fn run(
     set_child_subreaper(Some(getpid()))?;
     // systemd and terminals send their signals to the guard and the watchdog at once. The watchdog must survive them, so
     // that the guard can stop the instance gracefully.
-    let _ignored = Signals::new()?;
+    let _signal_handlers = Signals::new()?;
     let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     socket.set_nonblocking(true)?;
+    // Events and orders use two handles of this one socket. An order is a number of 8 bytes, and the first is a deadline.
     let events = Arc::new(socket.try_clone()?);
     let mut order_socket = UnixStream::from_std(socket)?;
     let deadline = Duration::from_millis(order_socket.read_u64().await?);
@@ -107,6 +111,7 @@ pub async fn run(
     // Run until the task ends, the deadline passes or the guard is gone. Then kill whatever is left.
     let how = tokio::select! {
         how = task_end => how.unwrap_or_else(|error| error.to_string()),
+        // This also ends if the guard is gone, but then nobody reads the reason.
         () = follow_orders(&mut order_socket, deadline, units, &order_sender) => "its lease expired".to_owned(),
         never = exec::serve(exec_listener, locate_instance) => match never {},
         never = bridges.serve(locate_instance) => match never {},
@@ -158,7 +163,8 @@ fn watch_refusals(
         move |refused| WatchdogEvent::Refused(one_line(&format!("{refused}"))).send(&for_thread);
     Refusals::watch(units, &launch.writable, on_refusal)
         .inspect_err(|why| {
-            WatchdogEvent::Unwatched(Confinement::unreported_refusals_note(why)).send(events);
+            WatchdogEvent::RefusalsUnobservable(Confinement::unreported_refusals_note(why))
+                .send(events);
         })
         .ok()
 }

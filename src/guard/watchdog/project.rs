@@ -1,8 +1,9 @@
-//! How a watchdog runs a Docker Compose project: it starts the containers, copies their output to its own, and stops
-//! them when the guard, its parent process, sends [`Order::Terminate`].
+//! Runs a Docker Compose project in the *watchdog*, the process that kills an application when its lease expires, even
+//! if its parent, the *guard*, is frozen. It starts the containers, copies their output to its own, and stops them on the
+//! guard's [`Order::Terminate`]. Each container mounts a *permit* file, so Docker starts it only while that exists.
 //!
-//! If the project runs on every machine, only the *active* machine runs the services that the user has named with
-//! `--once`. The others start those services when they get [`Order::Activate`].
+//! Normally the task is [`Task::Active`], which starts all services. If the project runs on every machine, only one
+//! machine has that task, and runs the *active-only* services (`--once`). The others start those on [`Order::Activate`].
 
 use std::io::{self, BufRead, Write};
 use std::pin::pin;
@@ -76,14 +77,13 @@ async fn until_terminate_order(orders: &mut mpsc::UnboundedReceiver<Order>, acti
     }
 }
 
-/// Allows the containers to start, and returns the command that starts them. They can start only once `open` has created
-/// their control group and their permit file. That must not happen on another thread, where it could finish after the
-/// final kill, and let containers start again.
+/// Allows the containers to start, and returns the command that starts them. The permit must not be created on another
+/// thread, where that could finish after the watchdog has killed the project, and let containers start again.
 fn permit_first_start(project: &Project, task: &Task) -> io::Result<Command> {
     project.allow_starts()?;
     let mut first_up = up(project);
     if matches!(task, Task::Active) {
-        // The services of `--once` have a permit file of their own.
+        // The active-only services have a permit file of their own.
         project.permit_active_only_services()?;
     } else {
         first_up.args(
@@ -93,7 +93,7 @@ fn permit_first_start(project: &Project, task: &Task) -> io::Result<Command> {
     Ok(first_up)
 }
 
-/// Starts the services of `--once` when `activation` is notified. It returns only if they cannot be started.
+/// Starts the active-only services when `activation` is notified. It returns only with an error, if they cannot start.
 async fn activate_on_order(
     project: &Project,
     activation: &Notify,
@@ -102,9 +102,9 @@ async fn activate_on_order(
     activation.notified().await;
     if !project.active_only_services.is_empty() {
         project.permit_active_only_services()?;
-        let mut up_once = up(project);
-        up_once.arg("--no-deps").args(&project.active_only_services);
-        tool::output_async(up_once).await?;
+        let mut up_active_only = up(project);
+        up_active_only.arg("--no-deps").args(&project.active_only_services);
+        tool::output_async(up_active_only).await?;
     }
     WatchdogEvent::Activated.send(guard);
     std::future::pending().await
@@ -128,12 +128,12 @@ async fn stop(project: &Project) -> io::Result<String> {
 async fn show_output(project: &Project, since_ms: u64, options: &[&str]) {
     let since = format!("--since={}.{:03}", since_ms / 1000, since_ms % 1000);
     // The application also runs if its output cannot be shown.
-    let _ = show_logs(compose(project, &[&["logs", &since], options].concat())).await;
+    let _ = copy_lines_to_stdout(compose(project, &[&["logs", &since], options].concat())).await;
 }
 
 /// Runs `docker compose logs`, and copies its lines to the standard output. Compose 2.26 begins each line with a
 /// control sequence, which is removed because journalctl would hide the line.
-async fn show_logs(mut command: Command) -> io::Result<ExitStatus> {
+async fn copy_lines_to_stdout(mut command: Command) -> io::Result<ExitStatus> {
     let (reader, writer) = io::pipe()?;
     command.stdout(writer).stderr(Stdio::null());
     // It has a thread, because a stuck journal must not delay the kill.

@@ -57,7 +57,8 @@ pub enum Task {
     /// The whole application. This is the normal case. If it runs on every machine, it is that of the active one.
     Active,
     /// A further instance of an application that runs on every machine. It leaves out the services of `--once`.
-    Further,
+    #[serde(rename = "Further")]
+    Secondary,
     /// Only the command that prepares a new release, such as a migration.
     Release(ReleaseCommand),
 }
@@ -74,7 +75,8 @@ pub enum WatchdogEvent {
     /// The sandbox of the instance has refused a write. The text names the path.
     Refused(String),
     /// Refused writes cannot be watched on this machine. The text is a warning for the user.
-    Unwatched(String),
+    #[serde(rename = "Unwatched")]
+    RefusalsUnobservable(String),
     /// The instance has exited in this way. It is the last message.
     Ended(String),
 }

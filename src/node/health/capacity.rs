@@ -1,8 +1,8 @@
 //! Computes how large the *tree* may grow, which is the internal database that stores the mount's ordinary files.
 //!
-//! Each node keeps a *reserve* of free space on its disk, and reports the size at which the tree would reach it. The
-//! limit is derived from the reports of all members. Otherwise an upload through the node with the largest disk would
-//! fill the others, and the cluster could not even delete it.
+//! File content has to leave a *reserve* of free space on each node's disk. Each node reports the size to which the tree
+//! may grow there ([`CapacityMeter`]), and [`size_limit`] derives one limit from all reports. Otherwise an upload
+//! through the node with the largest disk would fill the others, and the cluster could not even delete it.
 
 use super::messages::Capacity;
 use litefs_py_base::QuorumSet;
@@ -12,26 +12,35 @@ use litefs_py_files::{SizeLimit, content_reserve_bytes};
 /// Derives this node's [`Capacity`] from the free space on its disk.
 #[derive(Default)]
 pub struct CapacityMeter {
-    /// The size that the tree had when the disk last had a quarter more than its reserve.
-    tree_bytes_with_room: Option<u64>,
+    /// The size that the tree had when the disk last had ample room: a quarter more free space than the reserve.
+    tree_bytes_before_shortage: Option<u64>,
 }
 
 impl CapacityMeter {
-    /// Returns the size to which the tree may grow on this disk.
+    /// Returns the size to which the tree may grow on this disk. Normally that is the size that leaves the reserve free.
     ///
-    /// If something other than files takes the reserve, the tree may still grow by an eighth of it, as long as a
-    /// quarter stays free. Otherwise a full disk on a standby would fail every write of an application that would work
-    /// without the cluster (do-no-harm).
+    /// If another program takes the reserve, that would fail every write of an application, even one that runs on
+    /// another machine. So the tree may grow a little beyond its size before the shortage. For example, with a reserve of
+    /// 512 MiB and a tree of 100 MiB:
+    ///
+    /// | Free space | Limit | Reason |
+    /// |---|---|---|
+    /// | 1000 MiB | 588 MiB | That leaves the reserve free. |
+    /// | then 300 MiB | 164 MiB | The tree may grow by an eighth of the reserve. |
+    /// | then 130 MiB | 102 MiB | A quarter of the reserve always stays free. |
     pub fn measure(&mut self, disk: DiskMetrics, tree_bytes: u64) -> Capacity {
         let reserve_bytes = content_reserve_bytes(disk.bytes);
         if disk.free >= reserve_bytes + reserve_bytes / 4 {
-            self.tree_bytes_with_room = Some(tree_bytes);
+            self.tree_bytes_before_shortage = Some(tree_bytes);
         }
-        // The size of the tree that would leave this many bytes free.
-        let leaving = |free_bytes| (tree_bytes + disk.free).saturating_sub(free_bytes);
-        let grown = self.tree_bytes_with_room.map_or(0, |bytes| bytes + reserve_bytes / 8);
+        let size_that_leaves_free = |bytes| (tree_bytes + disk.free).saturating_sub(bytes);
+        let normal_limit = size_that_leaves_free(reserve_bytes);
+        let hard_limit = size_that_leaves_free(reserve_bytes / 4);
+        // If the tree itself has filled the disk, this is below the normal limit, and has no effect.
+        let emergency_limit =
+            self.tree_bytes_before_shortage.map_or(0, |bytes| bytes + reserve_bytes / 8);
         Capacity {
-            tree_bytes_max: grown.clamp(leaving(reserve_bytes), leaving(reserve_bytes / 4)),
+            tree_bytes_max: normal_limit.max(emergency_limit.min(hard_limit)),
             is_exhausted: disk.free < reserve_bytes / 4,
         }
     }
@@ -43,32 +52,43 @@ pub struct MemberCapacity {
     pub is_voter: bool,
     pub is_up: bool,
     /// What the member reported last.
-    pub room: Option<Capacity>,
+    pub capacity: Option<Capacity>,
 }
 
-/// Returns the limit, with the node that causes it, or `None` if too few members have reported.
+impl MemberCapacity {
+    /// The limit that this member alone would set. A [`SizeLimit`] is ordered by its bytes.
+    fn limit(&self) -> Option<SizeLimit> {
+        Some(SizeLimit { bytes: self.capacity?.tree_bytes_max, node: self.name.clone() })
+    }
+
+    /// Whether the member is up, and nothing else has filled its disk.
+    fn is_working(&self) -> bool {
+        self.is_up && self.capacity.is_some_and(|capacity| !capacity.is_exhausted)
+    }
+}
+
+/// Returns the limit, with the node that causes it, or `None` if the reports give none.
 ///
-/// The tree has to fit on every node that works. One that is down, or whose disk something else has filled, does not
-/// stop the files of all others, as long as a majority has room. A witness that votes is part of that majority, and
-/// needs no room, because it stores no data.
+/// The tree has to fit on every working node. Any other node does not stop the files of the rest, as long as a majority
+/// has room.
 pub fn size_limit(members: &[MemberCapacity], witness_votes: bool) -> Option<SizeLimit> {
-    let limit = |member: &MemberCapacity| {
-        member.room.map(|room| SizeLimit { bytes: room.tree_bytes_max, node: member.name.clone() })
-    };
+    let fits_majority = largest_limit_that_fits_majority(members, witness_votes);
+    let working = members.iter().filter(|member| member.is_working());
+    working.filter_map(MemberCapacity::limit).chain(fits_majority).min()
+}
+
+/// The largest size for which a majority of the voters has room, whether they are working or not. A witness that votes
+/// is part of that majority, and needs no room, because it stores no data.
+fn largest_limit_that_fits_majority(
+    members: &[MemberCapacity],
+    witness_votes: bool,
+) -> Option<SizeLimit> {
     let voters = members.iter().filter(|member| member.is_voter);
-    let mut limits: Vec<_> = voters.clone().filter_map(limit).collect();
-    limits.sort();
+    let mut smallest_first: Vec<_> = voters.clone().filter_map(MemberCapacity::limit).collect();
+    smallest_first.sort();
     let voter_count = voters.count() + usize::from(witness_votes);
-    let may_lack_room = voter_count.saturating_sub(QuorumSet::size(voter_count));
-    let works = |member: &&MemberCapacity| {
-        member.is_up && member.room.is_some_and(|room| !room.is_exhausted)
-    };
-    members
-        .iter()
-        .filter(works)
-        .filter_map(limit)
-        .chain(limits.into_iter().nth(may_lack_room))
-        .min()
+    let dispensable_voters = voter_count.saturating_sub(QuorumSet::size(voter_count));
+    smallest_first.into_iter().nth(dispensable_voters)
 }
 
 #[cfg(test)]
@@ -82,7 +102,7 @@ mod tests {
             name: String::new(),
             is_voter: true,
             is_up,
-            room: Some(Capacity { tree_bytes_max, is_exhausted }),
+            capacity: Some(Capacity { tree_bytes_max, is_exhausted }),
         };
         size_limit(&members.map(member), VOTERS == 2).unwrap().bytes
     }

@@ -17,11 +17,11 @@ pub const WRITING_FLAGS: i32 = libc::O_WRONLY | libc::O_RDWR | libc::O_CREAT | l
 pub enum Effect {
     Always(Change),
     /// The argument after the path has the flags of `open(2)`.
-    ByFlags,
+    OpenFlags,
     /// The argument after the path points to a `struct open_how`, which begins with those flags.
-    ByOpenHow,
+    OpenHow,
     /// The path is within the address of a socket, if that is of the family `AF_UNIX`.
-    ByAddress,
+    BindAddress,
 }
 
 /// A system call that can change a path.
@@ -46,8 +46,8 @@ const MAKES_DIRECTORY: Effect = Effect::Always(Change::MakeDirectory);
 const REMOVES: Effect = Effect::Always(Change::Remove);
 
 pub const CALLS: &[Call] = &[
-    call(libc::SYS_openat, Some(0), 1, Effect::ByFlags),
-    call(libc::SYS_openat2, Some(0), 1, Effect::ByOpenHow),
+    call(libc::SYS_openat, Some(0), 1, Effect::OpenFlags),
+    call(libc::SYS_openat2, Some(0), 1, Effect::OpenHow),
     call(libc::SYS_mkdirat, Some(0), 1, MAKES_DIRECTORY),
     call(libc::SYS_mknodat, Some(0), 1, CREATES),
     call(libc::SYS_renameat, Some(2), 3, CREATES),
@@ -58,13 +58,13 @@ pub const CALLS: &[Call] = &[
     call(libc::SYS_truncate, None, 0, WRITES),
     call(libc::SYS_fchmodat, Some(0), 1, WRITES),
     call(libc::SYS_fchownat, Some(0), 1, WRITES),
-    call(libc::SYS_bind, None, 1, Effect::ByAddress),
+    call(libc::SYS_bind, None, 1, Effect::BindAddress),
 ];
 
 /// The calls that only x86-64 still has. Newer architectures have only those above.
 #[cfg(target_arch = "x86_64")]
 pub const OLDER_CALLS: &[Call] = &[
-    call(libc::SYS_open, None, 0, Effect::ByFlags),
+    call(libc::SYS_open, None, 0, Effect::OpenFlags),
     call(libc::SYS_creat, None, 0, CREATES),
     call(libc::SYS_mkdir, None, 0, MAKES_DIRECTORY),
     call(libc::SYS_mknod, None, 0, CREATES),

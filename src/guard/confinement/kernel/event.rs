@@ -9,18 +9,18 @@
 
 // These are the offsets within an event. Each of the four numbers takes 8 bytes.
 /// The [`Change`], as a number.
-pub const CHANGE: i16 = 0;
+pub const CHANGE_OFFSET: i16 = 0;
 /// The caller's uid in the lower half, and its gid in the upper one.
-pub const USER: i16 = 8;
+pub const USER_OFFSET: i16 = 8;
 /// How many bytes of the names belong to the path.
-pub const PATH_BYTES: i16 = 16;
+pub const PATH_LEN_OFFSET: i16 = 16;
 /// How many bytes of names there are in all.
-pub const NAMES_BYTES: i16 = 24;
-pub const NAMES: i32 = 32;
+pub const NAMES_LEN_OFFSET: i16 = 24;
+pub const NAMES_OFFSET: i32 = 32;
 
 /// The limit on one name, and on the bytes of all names before it. So an event needs room for twice as much.
 pub const NAME_BYTES_MAX: i32 = 1024;
-pub const EVENT_BYTES: i32 = NAMES + 2 * NAME_BYTES_MAX;
+pub const EVENT_BYTES: i32 = NAMES_OFFSET + 2 * NAME_BYTES_MAX;
 
 /// What a program has tried to do to a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -47,17 +47,17 @@ pub struct Header {
 impl Header {
     /// Splits an event into its header and its names. Returns `None` if it is malformed.
     pub fn split(event: &[u8]) -> Option<(Self, &[u8])> {
-        // This reads the lower half of a number, which for `USER` is the uid.
+        // This reads the lower half of a number, which for `USER_OFFSET` is the uid.
         let number = |offset: i16| {
             let bytes = event.get(usize::from(offset.unsigned_abs())..)?.first_chunk()?;
             Some(u32::from_le_bytes(*bytes) as usize)
         };
-        let change = number(CHANGE)?;
+        let change = number(CHANGE_OFFSET)?;
         let header = Self {
             change: CHANGES.into_iter().find(|it| *it as usize == change)?,
-            uid: number(USER)? as u32,
-            path_bytes: number(PATH_BYTES)?,
+            uid: number(USER_OFFSET)? as u32,
+            path_bytes: number(PATH_LEN_OFFSET)?,
         };
-        Some((header, event.get(NAMES as usize..)?.get(..number(NAMES_BYTES)?)?))
+        Some((header, event.get(NAMES_OFFSET as usize..)?.get(..number(NAMES_LEN_OFFSET)?)?))
     }
 }

@@ -20,7 +20,8 @@ use super::calls::{
     ARGUMENT_OFFSETS, CALLS, Call, Effect, NUMBER_OFFSET, OLDER_CALLS, WRITING_FLAGS,
 };
 use super::event::{
-    CHANGE, Change, EVENT_BYTES, NAME_BYTES_MAX, NAMES, NAMES_BYTES, PATH_BYTES, USER,
+    CHANGE_OFFSET, Change, EVENT_BYTES, NAME_BYTES_MAX, NAMES_LEN_OFFSET, NAMES_OFFSET,
+    PATH_LEN_OFFSET, USER_OFFSET,
 };
 use super::layouts::Layouts;
 
@@ -159,10 +160,10 @@ impl Program<'_> {
             self.read(PATH_ADDRESS, CALLER_REGISTERS, ARGUMENT_OFFSETS[path]);
             match effect {
                 Effect::Always(change) => self.code.set(CHANGE_KIND, change as i32),
-                Effect::ByFlags | Effect::ByOpenHow => {
-                    // `R0` gets the flags. With `O_CREAT` it is a creation, and with another writing flag a write.
+                Effect::OpenFlags | Effect::OpenHow => {
+                    // `R0` gets the flags, which follow the path. With `O_CREAT` it is a creation, and with another writing flag a write.
                     self.read(R0, CALLER_REGISTERS, ARGUMENT_OFFSETS[path + 1]);
-                    if matches!(effect, Effect::ByOpenHow) {
+                    if matches!(effect, Effect::OpenHow) {
                         self.read_with(Helper::ProbeReadUser, 8, R0, (R0, 0));
                     }
                     self.code.set(CHANGE_KIND, Change::Create as i32);
@@ -171,7 +172,7 @@ impl Program<'_> {
                     self.code.and(R0, WRITING_FLAGS);
                     self.code.jump_if(R0, JumpCondition::Equal, 0, self.end);
                 }
-                Effect::ByAddress => {
+                Effect::BindAddress => {
                     // `struct sockaddr_un` has 2 bytes for the family, and then the path.
                     self.read_with(Helper::ProbeReadUser, 2, R0, (PATH_ADDRESS, 0));
                     self.code.jump_if(R0, JumpCondition::Unequal, libc::AF_UNIX, self.end);
@@ -189,22 +190,22 @@ impl Program<'_> {
         self.code.store(Frame, SAVED_PATH, PATH_ADDRESS);
     }
 
-    /// Walks up the caller's ancestors, and exits at an [`IGNORED_ANCESTOR`]. With [`Selection::Descendants`], it also
+    /// Walks up the caller's ancestors, and exits at one with [`UNREPORTED_PROCESS_NAME`]. With [`Selection::Descendants`], it also
     /// exits if the selected process is not among them.
     fn exit_unless_selected(&mut self) {
         const ANCESTOR: Register = R8;
-        const IGNORED_NAME: Register = R9;
+        const UNREPORTED_NAME: Register = R9;
         let selected = self.code.label();
-        let ignored_name =
+        let unreported_name =
             UNREPORTED_PROCESS_NAME.to_bytes().first_chunk().copied().unwrap_or_default();
         self.code.call(Helper::GetCurrentTask);
         self.code.set(TASK, R0);
         self.code.set(ANCESTOR, R0);
-        self.code.set_wide(IGNORED_NAME, u64::from_ne_bytes(ignored_name));
+        self.code.set_wide(UNREPORTED_NAME, u64::from_ne_bytes(unreported_name));
         for _ in 0..ANCESTORS_MAX {
             self.read(ANCESTOR, ANCESTOR, self.layouts.task_real_parent);
             self.read(R0, ANCESTOR, self.layouts.task_comm);
-            self.code.jump_if(R0, JumpCondition::Equal, IGNORED_NAME, self.end);
+            self.code.jump_if(R0, JumpCondition::Equal, UNREPORTED_NAME, self.end);
             if let Selection::Descendants { pid } = self.selection {
                 self.read(R0, ANCESTOR, self.layouts.task_tgid);
                 self.code.jump_if(R0, JumpCondition::Equal32, pid.cast_signed(), selected);
@@ -225,28 +226,28 @@ impl Program<'_> {
         self.code.jump_if(R0, JumpCondition::Equal, 0, self.end);
         self.code.set(EVENT, R0);
         self.code.load(R0, Frame, SAVED_CHANGE);
-        self.code.store(EVENT, CHANGE, R0);
+        self.code.store(EVENT, CHANGE_OFFSET, R0);
         self.code.call(Helper::GetCurrentUidGid);
-        self.code.store(EVENT, USER, R0);
+        self.code.store(EVENT, USER_OFFSET, R0);
         self.code.set(R0, 0);
-        self.code.store(EVENT, NAMES_BYTES, R0);
+        self.code.store(EVENT, NAMES_LEN_OFFSET, R0);
     }
 
     /// Appends the string at the address in `R3` to the event's names, and discards the event if that fails.
     fn append(&mut self, helper: Helper) {
-        self.code.load(R2, EVENT, NAMES_BYTES);
+        self.code.load(R2, EVENT, NAMES_LEN_OFFSET);
         self.code.jump_if(R2, JumpCondition::Greater, NAME_BYTES_MAX, self.discard);
         // The helper copies to the end of the names so far (`R1`), at most `R2` bytes. It returns the length in `R0`,
         // including the zero byte.
         self.code.set(R1, EVENT);
-        self.code.add(R1, NAMES);
+        self.code.add(R1, NAMES_OFFSET);
         self.code.add(R1, R2);
         self.code.set(R2, NAME_BYTES_MAX);
         self.code.call(helper);
         self.code.jump_if(R0, JumpCondition::SignedAtMost, 0, self.discard);
-        self.code.load(R1, EVENT, NAMES_BYTES);
+        self.code.load(R1, EVENT, NAMES_LEN_OFFSET);
         self.code.add(R1, R0);
-        self.code.store(EVENT, NAMES_BYTES, R1);
+        self.code.store(EVENT, NAMES_LEN_OFFSET, R1);
     }
 
     /// Puts the address of the `struct path` at which the caller's path begins into `START`: the root, the working
@@ -257,7 +258,7 @@ impl Program<'_> {
         let [relative, by_descriptor, done] = [(); 3].map(|()| self.code.label());
         self.read(START, TASK, task_fs);
         // If the first byte of the path, which is in the event already, is a slash, the start is `task->fs->root`.
-        self.code.load(R0, EVENT, NAMES as i16);
+        self.code.load(R0, EVENT, NAMES_OFFSET as i16);
         self.code.and(R0, 0xff);
         self.code.jump_if(R0, JumpCondition::Unequal, i32::from(b'/'), relative);
         self.code.add(START, fs_root);
@@ -291,7 +292,7 @@ impl Program<'_> {
         self.code.load(R3, Frame, SAVED_PATH);
         self.append(Helper::ProbeReadUserStr);
         self.find_start();
-        // The walk is at a `struct dentry`, within a `struct vfsmount`.
+        // The walk is at a `struct dentry`, within a `struct vfsmount`. `DENTRY` overwrites `START`, so it is read last.
         self.read(MOUNT, START, offsets.path_mnt);
         self.read(DENTRY, START, offsets.path_dentry);
         let reached_root = self.code.label();
@@ -318,8 +319,8 @@ impl Program<'_> {
         // The directory is deeper than `DIRECTORIES_MAX`.
         self.code.jump(self.discard);
         self.code.place(reached_root);
-        self.code.load(R0, EVENT, NAMES_BYTES);
-        self.code.store(EVENT, PATH_BYTES, R0);
+        self.code.load(R0, EVENT, NAMES_LEN_OFFSET);
+        self.code.store(EVENT, PATH_LEN_OFFSET, R0);
     }
 
     /// Appends the names of the control groups from the caller's up to the group `top_id`. If the walk does not come to

@@ -5,6 +5,12 @@
 //! that supervises it, may still connect. Their programs are *admitted* by their control groups, and their containers by
 //! their addresses. Within a chain, the first `accept` or `drop` that matches decides.
 //!
+//! | Client | Chains |
+//! |---|---|
+//! | A program of this machine | `output`, which marks the packets of admitted programs, and then `input` |
+//! | Another machine or a container, to a port of this machine | `prerouting`, and then `input` |
+//! | Anybody, to the address of a container | `output` or `forward`, and then `containers` |
+//!
 //! A Compose project's [`Addresses`] are in three sets: `of_project` has its own containers, `of_others` the gateways and
 //! other projects' containers, and `subnets` its whole networks, including addresses whose owner is not known yet.
 
@@ -33,13 +39,15 @@ impl Rules {
     pub(super) fn output_chain(&self) -> String {
         let mut rules = Vec::new();
         // An admitted program may send anything. What it sends to this machine is marked for the input chain.
-        for sockets in self.groups.iter().map(sockets_of) {
+        for sockets in self.admitted_cgroups.iter().map(sockets_of) {
             rules.push(format!("oif lo {sockets} meta mark set meta mark | {SENT_BY_ADMITTED}"));
             rules.push(format!("{sockets} accept"));
         }
         // No other program may reach the closed ports, and only Docker's proxy may reach the containers.
         rules.extend(self.drop_at_closed_ports());
-        rules.extend(self.docker.iter().map(|docker| format!("{} accept", sockets_of(docker))));
+        rules.extend(
+            self.docker_cgroup.iter().map(|docker| format!("{} accept", sockets_of(docker))),
+        );
         rules.extend(self.jump_to_containers_chain());
         base_chain("output", &rules)
     }
@@ -59,7 +67,8 @@ impl Rules {
     pub(super) fn input_chain(&self) -> String {
         let mut rules = self.accept_at_guard_ports();
         rules.push(format!("meta mark & {SENT_BY_ADMITTED} != 0 accept"));
-        for sockets in self.groups.iter().map(sockets_of) {
+        // Here `sockets` matches the receiver of a packet. UDP has no opening packet, so it needs connection tracking.
+        for sockets in self.admitted_cgroups.iter().map(sockets_of) {
             rules.push(format!("{FIRST_PACKET} {sockets} drop"));
             rules.push(format!("meta l4proto udp ct state new {sockets} drop"));
         }

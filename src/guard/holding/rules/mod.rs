@@ -38,10 +38,10 @@ pub struct Rules {
     pub closed_ports: BTreeSet<Port>,
     /// The control groups of the guard and of the application. Their programs are *admitted*: they may connect to the
     /// application. All their own ports are closed.
-    pub groups: Vec<ControlGroup>,
+    pub admitted_cgroups: Vec<ControlGroup>,
     /// The control group of Docker. Its proxy may reach the containers, because the published ports in front of it are
     /// closed.
-    pub docker: Option<ControlGroup>,
+    pub docker_cgroup: Option<ControlGroup>,
     /// The addresses in a Compose project's networks. They are empty for other applications.
     pub containers: Addresses,
     /// The UDP ports inside the containers.

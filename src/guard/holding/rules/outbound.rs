@@ -1,8 +1,11 @@
 //! The nftables chains that keep an application from connecting to anything but itself and a name server.
 //!
+//! They apply while a new release has not passed its first health check, so that it cannot fetch work, and a failed
+//! update can be rolled back without a loss.
+//!
 //! They drop the peer's *answer* (the SYN-ACK of TCP, or any UDP packet) and not the request, because `sendto(2)` would
-//! fail for a dropped request. The chains at the hooks pick the answers that go to the application. The last chain
-//! accepts those that also come from it, and drops and counts the rest:
+//! fail for a dropped request. The other chains pick the answers that go to the application, and let all others pass. The
+//! last chain accepts those that also come from the application, and drops and counts the rest:
 //!
 //! ```text
 //! answers_input   (to the application's programs) ---------------------+
@@ -71,11 +74,12 @@ impl Rules {
         chains
     }
 
-    /// Picks the answers to the admitted programs. A UDP packet from another of them is accepted.
+    /// Picks the answers to the admitted programs. A UDP packet from another of them is accepted: the inbound chains have
+    /// given it the packet mark [`SENT_BY_ADMITTED`]. [`FIRST_PACKET`] matches a SYN.
     fn answers_input_chain(&self) -> String {
         let mut input =
             vec![format!("meta mark & {SENT_BY_ADMITTED} != 0 meta l4proto udp accept")];
-        for sockets in self.groups.iter().map(sockets_of) {
+        for sockets in self.admitted_cgroups.iter().map(sockets_of) {
             // The SYN-ACK of a listener has no socket that a rule could recognise (`nft_sock_get_eval_cgroupv2` in
             // Linux). So a connection to an admitted listener is marked when its SYN arrives.
             input.push(format!(
@@ -89,7 +93,7 @@ impl Rules {
     /// Picks the answers from this machine's programs to containers. Those of the admitted programs and of Docker are
     /// accepted.
     fn answers_output_chain(&self) -> String {
-        let senders = self.groups.iter().chain(&self.docker);
+        let senders = self.admitted_cgroups.iter().chain(&self.docker_cgroup);
         let mut output: Vec<_> =
             senders.map(|group| format!("{} accept", sockets_of(group))).collect();
         output.extend(for_answers("jump answers_to_containers"));
@@ -108,7 +112,8 @@ impl Rules {
         ]
         .concat();
         // Docker creates a missing network just before it starts the containers. Until its subnet is known, any new
-        // bridge may be that network, so the answers from an old interface to a new bridge are dropped.
+        // bridge may be that network, so the answers from an old interface to a new bridge are dropped. `last` is the highest
+        // index of an interface before the application's start.
         if family == Family::Inet && self.containers.lacks_network {
             let last = self.last_interface;
             rules
@@ -131,7 +136,8 @@ impl Rules {
         chain(ANSWERS_CHAIN, &rules.concat())
     }
 
-    /// Accepts an answer whose server is an admitted program, or that comes from one of this machine's closed ports.
+    /// Accepts an answer whose server is an admitted program, or that comes from one of the application's own ports on this
+    /// machine, which are closed to all other clients.
     fn accept_from_own_programs(&self) -> Vec<String> {
         let mut rules = vec![format!("ct mark & {SERVED_BY_ADMITTED} != 0 accept")];
         for Port { number, protocol, .. } in &self.closed_ports {

@@ -32,7 +32,7 @@ impl OwnHealth {
             name: known.name_of(*id),
             is_voter: known.voters.contains(id),
             is_up: self.context.peers.is_up(*id),
-            room: self.view.last_capacity(*id),
+            capacity: self.view.last_capacity(*id),
         };
         let members: Vec<_> = known.members.keys().map(member).collect();
         files.set_size_limit(size_limit(&members, self.context.peers.witness_votes()));
