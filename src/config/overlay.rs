@@ -166,7 +166,7 @@ impl Overlay {
     /// Returns the configuration as the API shows it.
     ///
     /// # Errors
-    /// A path of the configuration is not UTF-8.
+    /// A file path in the configuration is not UTF-8.
     pub fn view(&self, file: &Config, running: &Config) -> Result<ConfigView, SettingError> {
         Ok(ConfigView {
             file: Value::Object(to_json(file)?),
@@ -178,6 +178,7 @@ impl Overlay {
 
     /// Returns whether the setting with this dotted key has been changed.
     #[must_use]
+    // RENAME has -> has_changed
     pub fn has(&self, key: &str) -> bool {
         self.0.contains_key(key)
     }

@@ -31,7 +31,7 @@ const FORMAT: u32 = 1;
 /// *raising* it. The layout stays that of [`FORMAT`], but the previous release cannot read the log any more. The higher
 /// number makes that release refuse the directory before it touches anything.
 ///
-/// It is 2 for cluster version 5, the first with this mark, and one more for each later version.
+/// It is 2 for cluster version 5, the first that has raised it, and one more for each later version.
 const RAISED_FORMAT: u32 = ClusterVersion::NEWEST.0 - 3;
 
 /// The files and subdirectories that hold one node's state in one cluster. They are set aside together, in reverse
@@ -69,6 +69,7 @@ pub enum DataDirectoryError {
     Io { what: &'static str, path: PathBuf, source: io::Error },
     #[error("{0} is in use by another litefs-py node; stop it first")]
     InUse(PathBuf),
+    // This is the error for each of the directory's JSON files.
     #[error("{path} cannot be read ({reason}); restore it or move the directory away")]
     Identity { path: PathBuf, reason: String },
     #[error(
@@ -173,7 +174,8 @@ impl DataDirectory {
         Ok(Self { path: path.into(), boot, newcomer, identity: wanted, _lock: lock })
     }
 
-    /// Opens the directory of a stopped node, to read or repair it. It must exist and belong to this node.
+    /// Opens the directory of a stopped node, to read or repair it. It must exist and belong to this node. As with
+    /// [`Self::open`], the boot number rises, and the marker of a newcomer is removed.
     ///
     /// # Errors
     /// It is in use, empty, or belongs to another node.
@@ -376,8 +378,7 @@ fn make_aside_directory(path: &Path, owner: &Identity) -> io::Result<PathBuf> {
         path.join("aside").join(format!("{}-{}-{seconds}", owner.cluster, owner.node))
     };
     let now = unix_seconds();
-    // If the name of this second is taken, the next seconds are tried. The limit only ends the search, and the time 0
-    // is the last resort.
+    // If the name of this second is taken, the next seconds are tried. If 1000 names are taken, the name ends in `-0`.
     let free = (now..now.saturating_add(1000)).map(place).find(|place| !place.exists());
     let aside = interrupted_move(path, owner)?.or(free).unwrap_or_else(|| place(0));
     durable::make_directory(&aside)?;

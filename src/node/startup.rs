@@ -62,12 +62,14 @@ struct WritePath {
     blocks: Arc<Blocks>,
 }
 
+/// Returns the node's basic parts, the services that are built on them, and the listener for other nodes.
 pub(super) async fn start(
     file_config: &Config,
     directory: DataDirectory,
     mut inherited: Option<InheritedMount>,
 ) -> Result<(Parts, Services, Listening), NodeError> {
     let tasks = Tasks::default();
+    // Steps 1 and 2.
     let (store, recovered) = open_store(file_config, &directory, &mut inherited)?;
     let network = open_network(file_config, &directory)?;
     let Network { roster, is_founded, mesh, .. } = &network;
@@ -76,20 +78,21 @@ pub(super) async fn start(
         Arc::new(RuntimeConfig::open(&directory, ignore_mount_files_setting(file_config)));
     let config = &runtime_config.running();
 
+    // Step 3.
     let write_path = build_write_path(config, &directory, &network, store, recovered)?;
     let WritePath { staged, group, databases, blocks } = &write_path;
     let is_resuming = inherited.is_some();
     // Programs wait on an inherited mount, so a task ends it if this daemon does not serve it in time.
     let time_left = inherited.as_ref().map(InheritedMount::time_left);
-    let paused_mount =
-        Arc::new(Mutex::new(resume(config, &directory, databases, blocks, inherited)?));
+    let paused_mount = attach_inherited_mount(config, &directory, databases, blocks, inherited)?;
+    let paused_mount = Arc::new(Mutex::new(paused_mount));
     if let Some(time_left) = time_left {
         let paused = Arc::clone(&paused_mount);
         tasks.spawn(embedded::end_mount_after_deadline(paused, Arc::clone(databases), time_left));
     }
     let write_service = wiring::create_write_service(databases);
 
-    // Any part can stop the node by sending the reason for a failure.
+    // Step 4. Any part can stop the node by sending the reason for a failure.
     let (failure_sender, failure_receiver) = watch_channel(None);
     let raft_config =
         settings::raft_config(config, &directory, roster, *is_founded, failure_sender.clone());
@@ -101,6 +104,7 @@ pub(super) async fn start(
     group.connect_raft(Arc::clone(&raft), &tasks);
     let litefs = litefs::build(config, &directory, mesh, &raft)?;
 
+    // Step 5.
     let arbiter = Arc::clone(&write_service.arbiter);
     let context = create_context(config, &directory, &network, write_path, raft, arbiter, tasks)?;
     let parts = Parts { context, directory, paused_mount, litefs, failure: failure_receiver };
@@ -140,7 +144,7 @@ fn open_store(
 /// Loads the list of members and the certificates, and creates the mesh. Fails if this node has lost its log, and would
 /// found the cluster a second time.
 fn open_network(config: &Config, directory: &DataDirectory) -> Result<Network, NodeError> {
-    // A file beside the node's certificate remembers the members, and so outlives a lost data directory.
+    // The *founding file* beside the node's certificate remembers the members, and so outlives a lost data directory.
     let remembered = members::remembered(config);
     let is_founded = remembered.is_some();
     let roster = Arc::new(Roster::open(config, directory.part(members::MEMBERS_FILE), remembered));
@@ -151,8 +155,8 @@ fn open_network(config: &Config, directory: &DataDirectory) -> Result<Network, N
         others: roster.other_voters(NodeId(config.node.id)).len(),
     });
     if first_step == FirstStep::Stop {
-        let remembered = members::founding_file_path(&config.mesh.tls.cert).display().to_string();
-        return Err(NodeError::Lost { remembered });
+        let founding_file = members::founding_file_path(&config.mesh.tls.cert);
+        return Err(NodeError::Lost { remembered: founding_file.display().to_string() });
     }
     let certificates = Arc::new(Certificates::read(config)?);
     let mesh = members::make_mesh(config, &roster, &certificates)?;
@@ -250,7 +254,7 @@ fn ignore_mount_files_setting(config: &Config) -> Config {
 
 /// Takes over the inherited mount, if there is one, and the databases that applications have open on it. The mount does
 /// not answer requests yet, but from now on changes to the databases reach the kernel's cache.
-fn resume(
+fn attach_inherited_mount(
     config: &Config,
     directory: &DataDirectory,
     databases: &Arc<AllDatabases>,

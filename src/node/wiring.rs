@@ -51,7 +51,7 @@ pub fn open_store(
     }
     // The node shares files of counters with the applications' supervisors, beside its socket. A reboot removes them, so
     // if there are any, the machine has kept running. The databases' files then still have what was written but not
-    // synced, and `Remount` keeps that.
+    // synced, and `Start::MountEnded` keeps that.
     let has_kept_running = !find_counters(socket).is_empty();
     let start = if has_kept_running { store::Start::MountEnded } else { store::Start::Afresh };
     Store::start(data_dir, now, start)

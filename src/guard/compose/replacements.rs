@@ -120,9 +120,10 @@ fn judge_same_images(mut replacements: Vec<Container>) -> Finding {
         ));
     }
     replacements.retain(Container::is_guarded);
-    to_adopt(replacements)
+    adoption_of(replacements)
 }
-fn to_adopt(containers: Vec<Container>) -> Finding {
+
+fn adoption_of(containers: Vec<Container>) -> Finding {
     if containers.is_empty() {
         return Finding::Nothing;
     }
@@ -153,7 +154,7 @@ async fn record_or_refuse_images(
             "somebody has tried to start an older image of {service}"
         )));
     }
-    Ok(to_adopt(replacements))
+    Ok(adoption_of(replacements))
 }
 
 /// Starts `litefs-py app update` in a transient service, to store the running containers as the new definition.

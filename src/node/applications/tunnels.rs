@@ -124,7 +124,8 @@ pub async fn open(
     let TunnelRequest { epoch, port: port_index, client } = request;
     let holder = holder(coordinator, name, epoch)?;
     let permit = acquire_permit()?;
-    // Tries to open the tunnel through `node`. After an error, `select_ok` goes on waiting for the other attempts.
+    // Tries to open the tunnel through `node`. `Ok` ends the race, even with a refusal. After an `Err`, `select_ok` goes
+    // on waiting for the other attempts.
     let attempt = |node: NodeId, delay: Duration| {
         async move {
             if !delay.is_zero() {
@@ -226,9 +227,9 @@ async fn serve_instance(
     port_index: usize,
     client: Option<IpAddr>,
 ) -> Option<()> {
-    // If the application runs on every machine, the client must find what it has written through another instance, so
-    // first wait until this node has applied all commits. That needs a quorum, and is skipped for an application that is
-    // to keep running without one.
+    // An application may run on every machine, each with a grant of its own. The client must then find what it has
+    // written through another instance, so first wait until this node has applied all commits. That needs a quorum, and
+    // is skipped for an application that is to keep running without one.
     let applications = coordinator.applications();
     let needs_barrier = applications.get(name).is_some_and(|application| {
         let runs_on_every_machine = application.instances.is_some();
@@ -241,6 +242,7 @@ async fn serve_instance(
     // The node drops the gate when the epoch ends, so it is fetched before `instance_port` checks the epoch.
     let gate = guards.write_behind.gate(epoch);
     let port = guards.instance_port(name, epoch, port_index)?;
+    // Where possible, the connection has the client's own address as its source.
     let connecting =
         connect_for(client, port.address, port.sources.as_ref(), &port.dropped_clients);
     let instance = timeout(OPEN_TIMEOUT, connecting).await.ok()?.ok()?;

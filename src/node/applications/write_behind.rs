@@ -7,8 +7,8 @@
 //! The node keeps a queue of numbered changes for each *epoch*, which is one grant to run the application. The steps
 //! are:
 //!
-//! 1. Before the application starts, [`WriteBehind::create_gate`] creates the queue, and a file that shares the queue's
-//!    counters with the guard. The file has a random id, the *gate id*.
+//! 1. Before the application starts, [`WriteBehind::create_counters`] creates a *counted* queue: one with a file that
+//!    shares its counters with the guard. The file has a random id, the *gate id*.
 //! 2. When the guard reports that it uses that file, [`WriteBehind::apply_report`] turns write-behind on.
 //! 3. If an answer has to wait, the guard calls [`WriteBehind::settle`] with a *mark*, the number of the last change
 //!    before the answer.
@@ -37,14 +37,14 @@ pub struct WriteBehind {
 }
 
 impl WriteBehind {
-    /// The queues of all epochs. A *counted* queue is one that shares its counters with an output gate.
+    /// The queues of all epochs.
     fn pending(&self) -> &PendingQueues {
         &self.databases.shared().pending
     }
 
     /// Creates the counters that the epoch's output gate shares with this node, and returns their gate id for the guard.
     /// Returns `None` if that fails.
-    pub fn create_gate(&self, epoch: u64) -> Option<u32> {
+    pub fn create_counters(&self, epoch: u64) -> Option<u32> {
         match self.pending().begin_counting_epoch(epoch) {
             Ok(queue) => queue.gate_id(),
             Err(error) => {
@@ -54,7 +54,8 @@ impl WriteBehind {
         }
     }
 
-    /// Returns the gate for the clients that come through other nodes, which this node relays without the guard.
+    /// Returns the gate for the clients that come through other nodes, which this node relays without the guard. The queue
+    /// itself serves as that gate.
     pub fn gate(&self, epoch: u64) -> Option<Arc<dyn OutputGate>> {
         self.pending().counted_queue(epoch).map(|queue| queue as _)
     }
@@ -106,7 +107,7 @@ impl WriteBehind {
         let lost = || ApplicationError::Refused(Unsettled::Lost.to_string());
         let queue = match self.pending().counted_queue(epoch) {
             Some(queue) => queue,
-            // The grant is valid, so the file of counters must have been removed while the guard was using it.
+            // The grant is valid, but this daemon has found no file of counters for it: that was removed while the guard used it.
             None if self.pending().is_granted(epoch) => {
                 self.pending().begin_counting_in_memory(epoch)
             }

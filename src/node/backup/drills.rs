@@ -2,12 +2,12 @@
 //!
 //! The Raft leader uploads to each *target*, which is a bucket or a directory, and runs [`Drills::schedule`] for it:
 //!
-//! 1. [`Drills::due_order`] decides whether a drill is due, and of which databases.
-//! 2. [`Drills::run_on_some_node`] sends that order to a follower, and repeats it as a poll until the drill has ended.
+//! 1. [`Drills::due_request`] decides whether a drill is due, and of which databases.
+//! 2. [`Drills::run_on_some_node`] sends that request to a follower, and repeats it as a poll until the drill has ended.
 //!    The leader does the drill itself if no follower can.
 //! 3. On the chosen node, [`Drills::start_or_poll`] runs the drill on a thread.
 //!
-//! The same URL may lead to another place on another machine, as a local directory does. So the order has the leader's
+//! The same URL may lead to another place on another machine, as a local directory does. So the request has the leader's
 //! *claim*, a random number that the leader has written into the backup's index, the *catalog*. A node does the drill
 //! only if it finds that claim.
 
@@ -47,7 +47,7 @@ enum DrillError {
     OtherCatalog { url: String },
 }
 
-/// Orders drills while this node leads, and runs those that it is ordered to.
+/// Requests drills while this node leads, and runs those that are requested of it.
 pub struct Drills {
     context: Arc<NodeContext>,
     /// The directory into which databases are restored.
@@ -59,7 +59,7 @@ pub struct Drills {
 
 /// A drill that this node runs, or has run.
 struct LastDrill {
-    order_id: u64,
+    request_id: u64,
     stage: DrillStage,
 }
 
@@ -77,7 +77,7 @@ impl Drills {
         })
     }
 
-    /// Orders the drills of one target, and records their results. Runs on the leader, for as long as it uploads there.
+    /// Requests the drills of one target, and records their results. Runs on the leader, for as long as it uploads there.
     pub async fn schedule(self: &Arc<Self>, url: &str, uploader: &Uploader, cluster: &dyn Cluster) {
         // The catalog has the time of the last drill too, but cannot record it while the target is unreachable.
         let mut last_ended: Option<Instant> = None;
@@ -88,10 +88,11 @@ impl Drills {
             if last_ended.is_some_and(|ended| ended.elapsed() < pause_between_drills(&settings)) {
                 continue;
             }
-            let Some(order) = self.due_order(url, &settings, &progress, cluster.now_ms()) else {
+            let Some(request) = self.due_request(url, &settings, &progress, cluster.now_ms())
+            else {
                 continue;
             };
-            let (node, findings) = self.run_on_some_node(&order).await;
+            let (node, findings) = self.run_on_some_node(&request).await;
             let node = self.context.peers.name_of(node);
             if let Some(why) = &findings.failure {
                 tracing::error!(url, node, why, "a test restore of the backup has failed");
@@ -111,7 +112,7 @@ impl Drills {
     /// Returns the drill that is due now, if any. All databases are tested at `drill_interval` and after a failure, and
     /// the changed ones at `drill_changed_interval`. If the first is zero there are no drills at all, and if the second
     /// is zero there are none of changed databases.
-    fn due_order(
+    fn due_request(
         &self,
         url: &str,
         settings: &BackupSettings,
@@ -124,8 +125,8 @@ impl Drills {
             return None;
         }
         let age = |ms: i64| Duration::from_millis(u64::try_from(now_ms - ms).unwrap_or_default());
-        // Without a claim, the uploader has not reached the target yet, and there is no order.
-        let order_for = |only| {
+        // Without a claim, the uploader has not reached the target yet, and there is no request.
+        let request_for = |only| {
             Some(DrillOrder {
                 id: rand::random(),
                 url: url.to_owned(),
@@ -133,16 +134,16 @@ impl Drills {
                 only,
             })
         };
-        let order_for_all = || order_for(None);
+        let request_for_all = || request_for(None);
 
-        let Some(last_drill) = &progress.drill else { return order_for_all() };
+        let Some(last_drill) = &progress.drill else { return request_for_all() };
         if last_drill.failure.is_some() {
             let is_retry_due = age(last_drill.ended_ms) >= pause_between_drills(settings);
-            return if is_retry_due { order_for_all() } else { None };
+            return if is_retry_due { request_for_all() } else { None };
         }
-        // `proven_ms` is the time at which a drill of all databases last passed.
+        // A drill of changed databases does not count for `last_good_drill_ms`.
         if progress.last_good_drill_ms.is_none_or(|ms| age(ms) >= settings.drill_interval) {
-            return order_for_all();
+            return request_for_all();
         }
 
         let interval = settings.drill_changed_interval;
@@ -158,23 +159,23 @@ impl Drills {
             })
             .map(|(name, _)| name.clone())
             .collect();
-        if changed.is_empty() { None } else { order_for(Some(changed)) }
+        if changed.is_empty() { None } else { request_for(Some(changed)) }
     }
 
     /// Asks the other nodes in random order, and then this one, until one has done the drill. Returns that node and its
     /// findings. If no node can do it, the findings have this node's reason as their failure.
-    async fn run_on_some_node(self: &Arc<Self>, order: &DrillOrder) -> (NodeId, DrillFindings) {
+    async fn run_on_some_node(self: &Arc<Self>, request: &DrillOrder) -> (NodeId, DrillFindings) {
         let own_id = self.context.peers.own_id();
         let mut nodes = self.context.peers.others();
         nodes.shuffle(&mut rand::rng());
         let mut failure = None;
         for node in nodes.into_iter().chain([own_id]) {
-            failure = match self.run_on(node, order).await {
+            failure = match self.run_on(node, request).await {
                 Ok(findings) => return (node, findings),
                 Err(why) => Some(why),
             };
             tracing::warn!(
-                url = order.url,
+                url = request.url,
                 node = node.0,
                 why = failure,
                 "a node cannot do the backup's test restore"
@@ -187,13 +188,13 @@ impl Drills {
     async fn run_on(
         self: &Arc<Self>,
         node: NodeId,
-        order: &DrillOrder,
+        request: &DrillOrder,
     ) -> Result<DrillFindings, String> {
         loop {
             let stage = if node == self.context.peers.own_id() {
-                self.start_or_poll(order)
+                self.start_or_poll(request)
             } else {
-                DrillCall::call(&self.context.peers, node, order, ANSWER_TIMEOUT)
+                DrillCall::call(&self.context.peers, node, request, ANSWER_TIMEOUT)
                     .await
                     .unwrap_or_else(DrillStage::impossible)
             };
@@ -205,63 +206,64 @@ impl Drills {
         }
     }
 
-    /// Begins the drill on this node if the order is new, and returns how far it is. While a drill from an earlier
+    /// Begins the drill on this node if the request is new, and returns how far it is. While a drill from an earlier
     /// leader still runs, the new one is reported as running too, and begins at a later call.
-    pub fn start_or_poll(self: &Arc<Self>, order: &DrillOrder) -> DrillStage {
+    pub fn start_or_poll(self: &Arc<Self>, request: &DrillOrder) -> DrillStage {
         let mut last_by_url = self.last_by_url.lock();
-        if let Some(LastDrill { order_id, stage }) = last_by_url.get(&order.url)
-            && (*order_id == order.id || matches!(stage, DrillStage::Running))
+        if let Some(LastDrill { request_id, stage }) = last_by_url.get(&request.url)
+            && (*request_id == request.id || matches!(stage, DrillStage::Running))
         {
             return stage.clone();
         }
         let target =
-            self.settings.borrow().targets.iter().find(|target| target.url == order.url).cloned();
+            self.settings.borrow().targets.iter().find(|target| target.url == request.url).cloned();
         let Some(target) = target else {
             return DrillStage::Impossible("its backup.targets lack this target".into());
         };
         let this = Arc::clone(self);
-        let thread_order = order.clone();
+        let thread_request = request.clone();
         // With `panics::watch`, a panic on the thread ends the daemon.
         let drill = panics::watch(move || {
-            let stage = match this.restore_and_check(&target, &thread_order) {
+            let stage = match this.restore_and_check(&target, &thread_request) {
                 Ok(findings) => DrillStage::Ended(findings),
                 Err(error) => DrillStage::impossible(error),
             };
             this.last_by_url
                 .lock()
-                .insert(thread_order.url, LastDrill { order_id: thread_order.id, stage });
+                .insert(thread_request.url, LastDrill { request_id: thread_request.id, stage });
         });
         let thread = std::thread::Builder::new().name("drill".into()).spawn(drill);
         let stage = thread.map_or_else(DrillStage::impossible, |_| DrillStage::Running);
         // The lock is still held, so the thread can store its result only after this.
-        last_by_url
-            .insert(order.url.clone(), LastDrill { order_id: order.id, stage: stage.clone() });
+        last_by_url.insert(
+            request.url.clone(),
+            LastDrill { request_id: request.id, stage: stage.clone() },
+        );
         stage
     }
 
-    /// Restores the ordered databases into the scratch directory, and checks them. This call blocks.
+    /// Restores the requested databases into the scratch directory, and checks them. This call blocks.
     fn restore_and_check(
         &self,
         target: &BackupTarget,
-        order: &DrillOrder,
+        request: &DrillOrder,
     ) -> Result<DrillFindings, DrillError> {
         let target = Target::open(target)?;
         let catalog = Catalog::read(&target)?;
-        if catalog.summary.claim != order.claim {
-            return Err(DrillError::OtherCatalog { url: order.url.clone() });
+        if catalog.summary.claim != request.claim {
+            return Err(DrillError::OtherCatalog { url: request.url.clone() });
         }
-        // The drill compares the backup with this node's own position of each database (transaction number and
-        // checksum). That makes sense only if both have the same database, and not just the same name (`incarnation`).
-        // A *line* is the backed-up history of one database, and a stale one may have been continued by another
-        // cluster.
+        // The drill compares the backup with this node's own *position* of each database: its transaction and checksum.
         let position_of = |name: &DatabaseName| {
             let local = *self.context.raft.state().database(name)?;
+            // A *line* is the backed-up history of one database. Another cluster may have continued a stale one.
             let line = catalog.live_line(name).filter(|line| !line.is_stale)?;
+            // The `incarnation` tells the database from an earlier one of the same name.
             (line.incarnation == local.incarnation).then_some(local.position)
         };
         // The drill also checks the blocks in which large files are stored, but does not read all of them each time.
-        let blocks = DrillOptions { list_blocks: &TreeCopy::used_blocks, is_exhaustive: false };
-        Ok(drill(&target, &catalog, order.only.as_ref(), &self.scratch, &position_of, blocks))
+        let options = DrillOptions { list_blocks: &TreeCopy::used_blocks, is_exhaustive: false };
+        Ok(drill(&target, &catalog, request.only.as_ref(), &self.scratch, &position_of, options))
     }
 }
 

@@ -44,6 +44,7 @@ pub struct BackUpNowRequest {
 
 /// The leader's order to run a test restore from the target at `url`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+// RENAME DrillOrder -> DrillRequest
 pub struct DrillOrder {
     /// A random number, by which a node tells a poll from a new order.
     pub id: u64,

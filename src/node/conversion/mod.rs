@@ -116,7 +116,7 @@ pub enum ConvertError {
 }
 
 /// A database that is to be converted.
-struct Source {
+struct SourceDatabase {
     name: DatabaseName,
     position: Position,
     opened: SqliteFile,
@@ -133,7 +133,7 @@ pub fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
     }
 }
 
-impl Source {
+impl SourceDatabase {
     /// Describes the converted database. `after` is the checksum of its new file.
     fn describe(&self, after: Checksum) -> ConvertedDatabase {
         ConvertedDatabase {

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use super::directories::{WorkDirectory, check_apart, lock_directories, make_room_in};
 use super::new_group::{InitialDatabase, create_log, initial_state};
-use super::{Conversion, ConvertError, Converted, GroupRole, Source, io_error};
+use super::{Conversion, ConvertError, Converted, GroupRole, SourceDatabase, io_error};
 use crate::data_directory::{CONVERTING, DataDirectory, NEWCOMER};
 use litefs_py_base::{NodeId, durable};
 use litefs_py_litefs::LitefsDatabase;
@@ -30,7 +30,7 @@ pub(super) fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertE
     let sources = listed.iter().map(|listed| {
         let name = listed.name.clone();
         let position = listed.position;
-        Ok(Source { name, position, opened: listed.open()? })
+        Ok(SourceDatabase { name, position, opened: listed.open()? })
     });
     let sources = sources.collect::<Result<Vec<_>, SqliteFileError>>()?;
     if sources.is_empty() {
@@ -93,7 +93,7 @@ fn litefs_directory(from: &Path) -> Result<PathBuf, ConvertError> {
 }
 
 /// Checks that nothing wrote to the databases while they were read, because a standalone LiteFS holds no lock.
-fn check_unchanged(from: &Path, sources: &[Source]) -> Result<(), ConvertError> {
+fn check_unchanged(from: &Path, sources: &[SourceDatabase]) -> Result<(), ConvertError> {
     let changed = || ConvertError::Changed(from.to_owned());
     let now = LitefsDatabase::list(from)?;
     let same = now.len() == sources.len()

@@ -17,7 +17,7 @@ use super::directories::{
     DBS_CONVERTING, WorkDirectory, check_apart, lock_directories, make_room_in,
 };
 use super::new_group::{create_log, initial_state};
-use super::{Conversion, ConvertError, Converted, GroupRole, Source, io_error};
+use super::{Conversion, ConvertError, Converted, GroupRole, SourceDatabase, io_error};
 use crate::data_directory::{CONVERTING, DataDirectory, NEWCOMER};
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::{NodeId, durable};
@@ -26,7 +26,8 @@ use litefs_py_litefs::make_for_litefs;
 use litefs_py_raft::{NoStagedFiles, inspect_survivor};
 use litefs_py_store::StoppedDatabase;
 
-pub(super) fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
+/// Checks that the conversion can begin.
+fn check_directories(conversion: &Conversion<'_>) -> Result<(), ConvertError> {
     let Conversion { from, into, config, .. } = conversion;
     check_apart(from, into)?;
     make_room_in(into, &["lock"])?;
@@ -41,12 +42,20 @@ pub(super) fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertE
         let why = "it has no raft directory";
         return Err(ConvertError::NoSource { path, of: "litefs-py", why });
     }
+    Ok(())
+}
+
+pub(super) fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertError> {
+    let Conversion { from, into, config, .. } = conversion;
+    check_directories(conversion)?;
     let _locks = lock_directories(&[from])?;
-    // Write the databases into a temporary directory.
+
+    // Write the databases into a temporary directory. A `WorkDirectory` is removed when it is dropped, unless it is kept.
     durable::make_directory(into).map_err(io_error("make", into))?;
     let mut work = WorkDirectory::new(into.join(DBS_CONVERTING));
     durable::make_directory(&work.path).map_err(io_error("make", &work.path))?;
     let sources = embedded_sources(from, &work.path.join("log of the node"))?;
+    // LiteFS has no subdirectories.
     if let Some(source) = sources.iter().find(|source| !source.name.is_flat()) {
         return Err(ConvertError::NotFlat(source.name.clone()));
     }
@@ -59,6 +68,7 @@ pub(super) fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertE
         converted.push(source.describe(checksum));
     }
     durable::sync_directory(&work.path).map_err(io_error("sync", &work.path))?;
+
     // Build the new log, and then move the databases and the log into place.
     let mut new_log = WorkDirectory::new(config.data_dir.join(CONVERTING));
     let role = role_in_lease_group(config);
@@ -108,7 +118,7 @@ fn enter_lease_group(config: &Config, role: GroupRole, new_log: &Path) -> Result
 
 /// Opens the databases of a stopped node. Each must be at the position that the log says. The internal database of the
 /// ordinary files is left out.
-fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<Source>, ConvertError> {
+fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<SourceDatabase>, ConvertError> {
     // Reading the log may repair it, so a temporary copy is read.
     let copied = copy_log(&from.join("raft"), scratch).map_err(io_error("copy", from));
     let log_content = copied.and_then(|()| Ok(inspect_survivor(scratch, Arc::new(NoStagedFiles))?));
@@ -135,7 +145,7 @@ fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<Source>, ConvertE
             return Err(behind(metadata.position.to_string()));
         }
         let opened = stopped.open()?;
-        sources.push(Source { name, position: in_log.position, opened });
+        sources.push(SourceDatabase { name, position: in_log.position, opened });
     }
     if sources.is_empty() {
         return Err(ConvertError::Nothing(from.to_owned()));

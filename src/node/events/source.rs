@@ -1,10 +1,10 @@
 //! Reads the cluster's events for subscribers and webhooks.
 //!
 //! Events come from the entries of the Raft log, and an event's id is the index of its entry. Each node keeps the
-//! newest ones in its *backlog*, in a compact form that [`EventSource::event_of`] converts for clients. A node that has
-//! received a snapshot has a gap in its backlog, and asks the other nodes. If nobody has the events, the client gets
-//! the current [state](EventSource::state) instead. A *position* is a database's last transaction number with its
-//! checksum.
+//! newest ones in its *backlog*, as compact *records* that [`EventSource::event_of`] converts for clients. An
+//! [`EventRange`] has the records of consecutive entries. A node that has received a snapshot has a gap in its backlog,
+//! and asks the other nodes. If nobody has the events, the client gets the current [state](EventSource::state) instead. A
+//! *position* is a database's last transaction number with its checksum.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,11 +42,13 @@ calls! {
     pub EventsCall = 83: Raw<[u8; 8]> => Postcard<Option<EventRange>>;
 }
 
-/// Whether a subscriber gets the state in place of events that are no longer there.
+/// Why a subscriber gets the whole state in place of single events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Missed {
-    Nothing,
-    Events,
+pub enum StateReason {
+    /// It has not missed any event.
+    Initial,
+    /// The events that it has asked for are no longer there.
+    EventsLost,
 }
 
 /// Gives access to the events of the log, wherever they still exist.
@@ -66,7 +68,7 @@ impl EventSource {
     }
 
     /// Returns the current databases, leader, members and applications as one event.
-    pub fn state(&self, filter: &EventFilter, missed: Missed) -> EventBatch {
+    pub fn state(&self, filter: &EventFilter, missed: StateReason) -> EventBatch {
         let state = self.context.raft.state();
         let known = self.context.peers.member_list();
         let databases = state.databases().filter(|(name, _)| filter.passes_database(name));
@@ -86,7 +88,7 @@ impl EventSource {
         let id = Some(state.applied().index);
         let term = state.applied().term;
         let data = EventData::State(ClusterState {
-            missed: missed == Missed::Events,
+            missed: missed == StateReason::EventsLost,
             databases: databases.collect(),
             term,
             leader: self.leader_of(term),
@@ -171,7 +173,7 @@ impl EventSource {
         None
     }
 
-    /// Converts an item of the backlog into the event that clients get.
+    /// Converts a record into the event that clients get.
     pub async fn event_of(&self, record: EventRecord) -> Event {
         let data = match record.payload {
             EventPayload::Position { database, incarnation, position } => {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 
 use super::polling;
-use super::source::{EventSource, Missed};
+use super::source::{EventSource, StateReason};
 use litefs_py_api::Engine;
 use litefs_py_base::console::{
     Event, EventBatch, EventData, EventFilter, EventStart, EventStream, EventType, Incident,
@@ -54,7 +54,8 @@ async fn from_log(source: Arc<EventSource>, start: EventStart, filter: EventFilt
         EventStart::AfterId(id) => Some(*id),
         EventStart::AfterPosition(name, position) => source.id_of(name, *position).await,
     };
-    let missed = if start == EventStart::Now { Missed::Nothing } else { Missed::Events };
+    let missed =
+        if start == EventStart::Now { StateReason::Initial } else { StateReason::EventsLost };
     let first = cursor.is_none().then(|| source.state(&filter, missed));
     let subscription = Subscription { source, filter, cursor: cursor.unwrap_or_default(), first };
     let next =
@@ -91,7 +92,7 @@ impl Subscription {
         let Self { source, filter, .. } = self;
         tokio::time::sleep(BATCH_INTERVAL).await;
         let Some(records) = source.records_after(self.cursor).await else {
-            return source.state(filter, Missed::Events);
+            return source.state(filter, StateReason::EventsLost);
         };
         let mut events = Vec::new();
         for record in records.records {

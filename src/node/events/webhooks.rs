@@ -152,7 +152,8 @@ impl Webhooks {
         initial_cursor: u64,
     ) {
         let WebhookSettings { url, databases, types, .. } = settings;
-        let mut recorded_cursor = self.retry(url, || self.resume(url, term, initial_cursor)).await;
+        let mut recorded_cursor =
+            self.retry(url, || self.starting_cursor(url, term, initial_cursor)).await;
         let filter = EventFilter { databases: databases.clone(), types: types.clone() };
         let mut batches =
             subscribe(&self.source, engine, EventStart::AfterId(recorded_cursor), filter).await;
@@ -175,7 +176,7 @@ impl Webhooks {
 
     /// Returns the id after which a webhook continues. A webhook without a cursor gets `initial_cursor`, which is
     /// stored in the log before this returns. Otherwise a later leader would treat the webhook as new too, and skip events.
-    async fn resume(
+    async fn starting_cursor(
         &self,
         url: &str,
         term: u64,

@@ -1,9 +1,8 @@
 //! Watches the disk of the data directory and the FUSE mount for faults.
 //!
-//! A node has a *fault*, and is called *unfit*, if its disk is slow, fails or lacks room, or if its mount does not
-//! answer. The cluster then moves applications and the leadership away from it. On a busy node, the syncs of the Raft
-//! log show how fast the disk is. An idle one runs a probe that writes nothing. Reading the result never waits for the
-//! disk.
+//! A node has a *fault* if its disk is slow, fails or lacks room, or if its mount does not answer. The cluster then moves
+//! applications and the leadership away from it. On a busy node, the syncs of the Raft log show how fast the disk is. An
+//! idle one runs a probe, which writes a file only for a self-test. Reading the result never waits for the disk.
 //!
 //! [`Traffic`] tells a disk that other programs keep busy from one that is failing.
 
@@ -38,7 +37,8 @@ const TRAFFIC_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of inodes that have to be free. A node makes new files all the time, such as when it opens a database.
 const RESERVE_INODES: u64 = 32;
 
-/// The free space that a node with LiteFS needs for its log and its databases. On a small disk, less is demanded.
+/// The free space that a node needs if LiteFS replicates its databases, in place of the built-in engine. On a small
+/// disk, less is demanded.
 const LITEFS_RESERVE_BYTES: u64 = 128 << 20;
 
 /// `O_DIRECT` needs an address and a length that are multiples of the disk's sector (open(2)).
@@ -160,7 +160,7 @@ impl DiskWatch {
         }
     }
 
-    /// Samples the disk's traffic until the node stops. This is a task of its own, because [`Self::run`] waits for the
+    /// Samples the disk's traffic until the node stops. This is a task of its own, because [`Self::probe_periodically`] waits for the
     /// disk.
     pub(super) async fn watch_traffic(self: Arc<Self>) {
         let mut traffic = Traffic::for_path(&self.path);
@@ -171,6 +171,7 @@ impl DiskWatch {
     }
 
     /// Probes the disk at intervals, until the node stops.
+    // RENAME run -> probe_periodically
     pub(super) async fn run(self: Arc<Self>) {
         loop {
             self.inspect(CheckDepth::Routine).await;
@@ -179,6 +180,7 @@ impl DiskWatch {
     }
 
     /// Updates the condition. If the disk hangs, this keeps one thread waiting.
+    // RENAME inspect -> probe_once
     pub(super) async fn inspect(self: &Arc<Self>, depth: CheckDepth) {
         let mut must_write = Arc::clone(&self.must_write).lock_owned().await;
         *must_write |= depth == CheckDepth::SelfTest;

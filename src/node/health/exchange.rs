@@ -186,7 +186,7 @@ impl HealthExchange {
     /// Changes settings here, and the shared ones among them on all nodes.
     pub async fn change_everywhere(&self, patch: Value) -> Result<(), ChangeError> {
         self.settings.change(patch).await?;
-        // With fresh digests of the members' settings, the next status tells where the change has failed.
+        // The members' health has digests of their settings, from which the next status tells where the change has failed.
         self.ask_all(HealthRequest::Now).await;
         Ok(())
     }
@@ -200,27 +200,25 @@ impl HealthExchange {
         name: &str,
         wipe: bool,
     ) -> Option<StopCheck> {
-        let conditions = self.ask_all(HealthRequest::SelfTest).await;
+        let cluster_health = self.ask_all(HealthRequest::SelfTest).await;
         let status = engine.status();
         let member = status.members.iter().find(|member| member.name.eq_ignore_ascii_case(name));
-        let refusal = self.why_status_may_be_stale(&conditions, &status.name);
-        Some(match refusal {
-            Some(why) => StopCheck {
-                reasons: vec![why],
-                problems: status.safety.problems,
-                ..StopCheck::default()
-            },
-            None => check_stop(&status, &conditions, &member?.name, wipe),
-        })
+        let refusal = self.why_status_may_be_stale(&cluster_health, &status.name);
+        if let Some(why) = refusal {
+            let problems = status.safety.problems;
+            return Some(StopCheck { reasons: vec![why], problems, ..StopCheck::default() });
+        }
+        let member = member?;
+        Some(check_stop(&status, &cluster_health, &member.name, wipe))
     }
 
     /// Unless this node is ready and the voters are stable, its lists of members and applications may be out of date.
     fn why_status_may_be_stale(
         &self,
-        conditions: &ClusterHealth,
+        cluster_health: &ClusterHealth,
         own_name: &str,
     ) -> Option<String> {
-        match conditions.ready(own_name) {
+        match cluster_health.ready(own_name) {
             Err(why) => Some(why),
             Ok(_) if self.context.raft.membership().borrow().joint => {
                 Some("the voters are changing".to_owned())

@@ -20,6 +20,7 @@ pub(super) struct HealthSample {
 /// The rest of a member's response.
 pub(super) struct Answer {
     /// What the member knows without waiting for its disk.
+    // RENAME envelope -> node_info
     pub envelope: NodeInfoMessage,
     /// The hash of its health, which the next long poll sends back.
     stamp: u64,

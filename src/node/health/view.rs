@@ -94,6 +94,7 @@ impl HealthView {
     }
 
     /// Returns the health of all members, by name.
+    // RENAME conditions -> cluster_health
     pub fn conditions(&self) -> ClusterHealth {
         let known = self.context.peers.member_list();
         ClusterHealth(

@@ -86,7 +86,7 @@ impl Delivery {
     }
 
     /// Returns why the delivery has failed, or `None` on success.
-    async fn run_and_report_failure(self) -> Option<String> {
+    async fn attempt(self) -> Option<String> {
         let done = tokio::task::spawn_blocking(move || match &self {
             Self::Message(receiver, message) => {
                 receiver.channel().map_or(Ok(()), |channel| deliver(channel, message))
@@ -145,21 +145,29 @@ impl Notifier {
         self.history.with_incidents(|list| {
             for receiver in &config.notify {
                 let Some(channel) = receiver.channel() else { continue };
+                // The history knows a receiver by its id, and `busy` by its name. `after` is its delay before a message.
                 let (id, name) = (&channel.id(), &channel.to_string());
                 let recipient = MessageReceiver { id, name, after: receiver.after };
                 // These are the incidents about which this receiver is owed a message.
-                let owed = MessageScheduler { status, list, scope, now_ms }.due(&recipient);
-                if busy.contains(name) || owed.is_empty() {
+                let due_incidents =
+                    MessageScheduler { status, list, scope, now_ms }.due(&recipient);
+                if busy.contains(name) || due_incidents.is_empty() {
                     continue;
                 }
                 // The history gets an entry for the attempt now, and one for the delivery once that has succeeded.
-                list.merge(owed.iter().flat_map(|incident| incident.attempted(id, now_ms)));
-                let summaries =
-                    owed.iter().map(|incident| incident.combined_incident(now_ms)).collect();
+                list.merge(
+                    due_incidents.iter().flat_map(|incident| incident.attempted(id, now_ms)),
+                );
+                let summaries = due_incidents
+                    .iter()
+                    .map(|incident| incident.combined_incident(now_ms))
+                    .collect();
                 let message = Arc::new(Message::from_incidents(summaries, status));
                 let delivery = Delivery::Message(receiver.clone(), message);
-                let on_success =
-                    owed.iter().flat_map(|incident| incident.delivered(id, now_ms)).collect();
+                let on_success = due_incidents
+                    .iter()
+                    .flat_map(|incident| incident.delivered(id, now_ms))
+                    .collect();
                 self.begin(delivery, on_success, Duration::ZERO);
             }
             if let Some(url) = &config.heartbeat
@@ -184,7 +192,7 @@ impl Notifier {
         self.busy.lock().insert(destination.clone());
         let this = Arc::clone(self);
         self.context.tasks.spawn(async move {
-            if let Some(why) = delivery.run_and_report_failure().await {
+            if let Some(why) = delivery.attempt().await {
                 if this.failures.lock().insert(destination.clone(), why.clone()).is_none() {
                     tracing::warn!("{destination} cannot be notified: {why}; it is tried again");
                 }
@@ -230,7 +238,7 @@ impl Notifier {
             node: self.context.config.node.name.clone(),
             receiver: Some(delivery.destination()),
             is_command: matches!(&delivery, Delivery::Message(receiver, _) if receiver.command.is_some()),
-            failure: delivery.run_and_report_failure().await,
+            failure: delivery.attempt().await,
         };
         join_all(Delivery::tests(&self.config.running()).into_iter().map(send_test)).await
     }

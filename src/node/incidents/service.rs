@@ -43,6 +43,7 @@ pub struct IncidentService {
     pub history: Arc<History>,
     pub notifier: Arc<Notifier>,
     gossip: IncidentGossip,
+    /// When an application last ran on this machine, which is kept in a file across restarts.
     activity: Arc<Activity>,
     /// Set once this node has recorded its own planned stop. It then records no more problems.
     stop_announced: AtomicBool,
@@ -80,7 +81,7 @@ impl IncidentService {
     }
 
     /// Polls the status, updates the incidents from it, and sends the notifications that are due. Runs until the node
-    /// stops.
+    /// stops. The caller spawns this once the engine exists.
     pub async fn observe(self: Arc<Self>, engine: Arc<dyn Engine>) {
         let mut observer = ProblemObserver::default();
         let mut connections = self.context.peers.events();
@@ -126,11 +127,12 @@ impl IncidentService {
             return self.context.membership.leads().then_some(ReportingScope::Cluster);
         }
         let defers_to = |node| {
-            let condition = self.health.member(node).condition;
-            condition.is_ok_and(|condition| {
-                let is_ready = condition.not_ready.is_none();
-                node < status.id || is_ready
-            })
+            let Ok(condition) = self.health.member(node).condition else {
+                // The member is not reachable.
+                return false;
+            };
+            let is_ready = condition.not_ready.is_none();
+            node < status.id || is_ready
         };
         let is_deferring = self.context.peers.others().into_iter().any(defers_to);
         if is_deferring { None } else { Some(ReportingScope::Minority) }

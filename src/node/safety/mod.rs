@@ -12,6 +12,7 @@
 //!   missing. Before a machine may go, all members catch up with the log and report again. Without it, a node that was
 //!   just wiped looks complete, and the operator wipes the next copy.
 
+mod applications;
 mod assessment;
 mod condition;
 mod stop_check;

@@ -27,30 +27,19 @@ use litefs_py_base::report::size;
 /// Collects all reasons against stopping the member `name`. With `wipe`, it does not come back with its data.
 pub fn check_stop(
     status: &Status,
-    conditions: &ClusterHealth,
+    cluster_health: &ClusterHealth,
     name: &str,
     wipe: bool,
 ) -> StopCheck {
-    // Count the other voters on which the cluster could rely.
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let voters: Vec<_> = voters.map(|member| member.name.as_str()).collect();
     let needs_witness = witness::has_voting_witness(status) && voters.contains(&name);
     // With the witness's vote, one node is a quorum.
     let quorum = if needs_witness { 1 } else { QuorumSet::size(voters.len()) };
-    let mut counted_voters: Vec<(&str, &Condition)> = Vec::new();
-    let mut not_ready = Vec::new();
-    for other in voters.iter().copied().filter(|voter| *voter != name) {
-        // Voters that reach this node may still not reach each other.
-        let missing_link = counted_voters
-            .iter()
-            .find_map(|(counted, _)| conditions.describe_missing_link(other, counted));
-        match (conditions.fit(other), missing_link) {
-            (Ok(condition), None) => counted_voters.push((other, condition)),
-            (Err(why), _) | (Ok(_), Some(why)) => not_ready.push(why),
-        }
-    }
-    // These voters have to be a quorum, and have the large files. After a wipe, a whole quorum needs the files.
+    let (counted_voters, not_ready) = reliable_voters(&voters, cluster_health, name);
+
     let mut reasons: Vec<_> = status.data_differences.iter().map(ToString::to_string).collect();
+    // The counted voters have to be a quorum, and have the large files. After a wipe, a whole quorum needs the files.
     if counted_voters.len() < quorum {
         reasons.push(format!("without {name}, the voters that are ready would be no quorum"));
         reasons.extend(not_ready);
@@ -69,19 +58,19 @@ pub fn check_stop(
         );
     }
     if voters.contains(&name) {
-        reasons.extend(backup_obstacles(status, conditions, name, &counted_voters));
+        reasons.extend(backup_obstacles(status, cluster_health, name, &counted_voters));
     }
     if wipe {
-        reasons.extend(wipe_obstacles(conditions, name));
+        reasons.extend(wipe_obstacles(cluster_health, name));
     }
-    reasons.extend(blocking_problems(status, conditions, name, wipe));
-    reasons.extend(stranded_applications(status, conditions, name));
+    reasons.extend(blocking_problems(status, cluster_health, name, wipe));
+    reasons.extend(stranded_applications(status, cluster_health, name));
     // Only one machine at a time may be down for an upgrade.
-    let upgrades = conditions.upgrades();
+    let upgrades = cluster_health.upgrades();
     let others = upgrades.iter().filter(|(other, _)| *other != name);
     reasons.extend(others.map(|(other, stage)| stage.describe(other)));
     let members = status.members.iter().map(|member| member.name.clone());
-    let unknown = members.filter(|member| conditions.get(member).is_err()).collect();
+    let unknown = members.filter(|member| cluster_health.get(member).is_err()).collect();
     let needs_more_members = voters.contains(&name) && status.members.len() < 3 && !needs_witness;
     StopCheck {
         can_stop: reasons.is_empty(),
@@ -93,12 +82,33 @@ pub fn check_stop(
     }
 }
 
+/// The `voters` other than `name` on which the cluster could rely, and a reason against each of the rest.
+fn reliable_voters<'a>(
+    voters: &[&'a str],
+    cluster_health: &'a ClusterHealth,
+    name: &str,
+) -> (Vec<(&'a str, &'a Condition)>, Vec<String>) {
+    let mut counted_voters: Vec<(&str, &Condition)> = Vec::new();
+    let mut not_ready = Vec::new();
+    for other in voters.iter().copied().filter(|voter| *voter != name) {
+        // Voters that reach this node may still not reach each other.
+        let missing_link = counted_voters
+            .iter()
+            .find_map(|(counted, _)| cluster_health.describe_missing_link(other, counted));
+        match (cluster_health.fit(other), missing_link) {
+            (Ok(condition), None) => counted_voters.push((other, condition)),
+            (Err(why), _) | (Ok(_), Some(why)) => not_ready.push(why),
+        }
+    }
+    (counted_voters, not_ready)
+}
+
 /// What a wipe would destroy that only this member has, or may have.
-fn wipe_obstacles(conditions: &ClusterHealth, name: &str) -> Vec<String> {
+fn wipe_obstacles(cluster_health: &ClusterHealth, name: &str) -> Vec<String> {
     let unpublished =
-        conditions.get(name).ok().and_then(|condition| condition.describe_unpublished(name));
+        cluster_health.get(name).ok().and_then(|condition| condition.describe_unpublished(name));
     let mut reasons = Vec::from_iter(unpublished);
-    if let bytes @ 1.. = conditions.max_block_figure(|blocks| blocks.lost_bytes) {
+    if let bytes @ 1.. = cluster_health.max_block_figure(|blocks| blocks.lost_bytes) {
         reasons.push(format!(
             "{} in large files are lost, and the disk of {name} may have them; replace or remove the files that litefs-py status names",
             size(bytes)
@@ -110,13 +120,13 @@ fn wipe_obstacles(conditions: &ClusterHealth, name: &str) -> Vec<String> {
 /// The members' reported problems that would keep the stopped member from coming back.
 fn blocking_problems(
     status: &Status,
-    conditions: &ClusterHealth,
+    cluster_health: &ClusterHealth,
     name: &str,
     wipe: bool,
 ) -> Vec<String> {
     let mut reasons = Vec::new();
     for member in status.members.iter().map(|member| member.name.as_str()) {
-        let Ok(condition) = conditions.get(member) else { continue };
+        let Ok(condition) = cluster_health.get(member) else { continue };
         let blocking = condition.problems.iter().filter(|problem| match problem.kind {
             // The member that stops could not start again.
             ProblemKind::SetupBroken => member == name && !wipe,
@@ -134,7 +144,11 @@ fn blocking_problems(
 
 /// The applications that no other machine could run. A guard is an application's supervisor on one machine, and a drained
 /// machine runs none.
-fn stranded_applications(status: &Status, conditions: &ClusterHealth, name: &str) -> Vec<String> {
+fn stranded_applications(
+    status: &Status,
+    cluster_health: &ClusterHealth,
+    name: &str,
+) -> Vec<String> {
     let describe = |ApplicationStatus { name: application, guards, .. }: &ApplicationStatus| {
         let drained = status.drained.iter().find(|node| *node != name && guards.contains(node));
         let advice = drained.map_or_else(
@@ -145,15 +159,17 @@ fn stranded_applications(status: &Status, conditions: &ClusterHealth, name: &str
             "no other machine could run {application}; {advice}, or run litefs-py app stop {application}"
         )
     };
-    let stranded =
-        status.applications.iter().filter(|application| depends_on(application, conditions, name));
+    let stranded = status
+        .applications
+        .iter()
+        .filter(|application| depends_on(application, cluster_health, name));
     stranded.map(describe).collect()
 }
 
 /// Why the backup would not go on without this voter.
 fn backup_obstacles(
     status: &Status,
-    conditions: &ClusterHealth,
+    cluster_health: &ClusterHealth,
     name: &str,
     counted_voters: &[(&str, &Condition)],
 ) -> Vec<String> {
@@ -163,10 +179,11 @@ fn backup_obstacles(
     if status.backups.is_empty() && !differs {
         return Vec::new();
     }
-    let mut reasons =
-        Vec::from_iter(clock_problem(status, conditions, name).map(|problem| problem.to_string()));
+    let mut reasons = Vec::from_iter(
+        clock_problem(status, cluster_health, name).map(|problem| problem.to_string()),
+    );
     let can_back_up =
-        conditions.get(name).is_ok_and(|condition| condition.backup_obstacle.is_none());
+        cluster_health.get(name).is_ok_and(|condition| condition.backup_obstacle.is_none());
     // Any voter may become the next leader, so each has to be able to use the targets. If the present leader cannot use
     // them either, its stop makes nothing worse.
     if status.leader.as_deref() == Some(name) && can_back_up {
@@ -179,7 +196,8 @@ fn backup_obstacles(
     reasons
 }
 
-/// Describes what the voters lack, unless `copies` of them have every block that is not lost.
+/// Describes what the voters lack, unless `copies` of them have every block that is not lost. A block is *missing* on a
+/// member that lacks it, and *lost* if no member provides it.
 fn block_shortage(counted_voters: &[(&str, &Condition)], copies: usize) -> Vec<String> {
     let incomplete: Vec<_> = counted_voters
         .iter()
@@ -190,30 +208,31 @@ fn block_shortage(counted_voters: &[(&str, &Condition)], copies: usize) -> Vec<S
 }
 
 /// Whether the member `name` is the only machine left that could run the application.
-fn depends_on(application: &ApplicationStatus, conditions: &ClusterHealth, name: &str) -> bool {
+fn depends_on(application: &ApplicationStatus, cluster_health: &ClusterHealth, name: &str) -> bool {
     let machines = || application.node.iter().chain(&application.standbys);
     application.state != ApplicationState::Stopped
         && machines().any(|machine| machine == name)
-        && !machines().any(|machine| machine != name && conditions.fit(machine).is_ok())
+        && !machines().any(|machine| machine != name && cluster_health.fit(machine).is_ok())
 }
 
 /// Reports that the backup would stop without the member `without`, because the remaining voters' clocks disagree.
 /// Returns `None` if too few clocks are known, because then the quorum itself is in doubt.
 pub fn clock_problem(
     status: &Status,
-    conditions: &ClusterHealth,
+    cluster_health: &ClusterHealth,
     without: &str,
 ) -> Option<SafetyProblem> {
     // Collect the clock of each voter. For the witness's clock, this node's own reading is preferred.
     let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
     let mut clocks: Vec<_> = voters
         .map(|voter| {
-            (voter.name.as_str(), conditions.0.get(&voter.name).and_then(|health| health.clock))
+            (voter.name.as_str(), cluster_health.0.get(&voter.name).and_then(|health| health.clock))
         })
         .collect();
     if witness::has_voting_witness(status) {
-        let own_health = conditions.0.get(&status.name).into_iter();
-        let clock = own_health.chain(conditions.0.values()).find_map(|health| health.witness_clock);
+        let own_health = cluster_health.0.get(&status.name).into_iter();
+        let clock =
+            own_health.chain(cluster_health.0.values()).find_map(|health| health.witness_clock);
         clocks.push(("the witness", clock));
     }
     let voter_count = clocks.len();
@@ -225,8 +244,8 @@ pub fn clock_problem(
     remaining.sort_unstable();
     let ((first_ms, first), others) = remaining.split_first()?;
     let others_ms: Vec<_> = others.iter().map(|(ms, _)| ms.saturating_sub(*first_ms)).collect();
-    let is_quorum = remaining.len() >= QuorumSet::size(voter_count);
-    if !is_quorum || agreed_offset_ms(&others_ms, voter_count).is_some() {
+    let are_enough_clocks_known = remaining.len() >= QuorumSet::size(voter_count);
+    if !are_enough_clocks_known || agreed_offset_ms(&others_ms, voter_count).is_some() {
         return None;
     }
     let (_, last) = others.last()?;

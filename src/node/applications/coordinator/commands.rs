@@ -6,15 +6,16 @@
 //! - An *operation* is an update, a rollback or a restore. Its *worker*, the process that carries it out, holds a lease
 //!   and has each of its steps recorded here.
 //!
-//! A proposed change has no effect if another one has come first. So the handlers of actions and operations try again,
-//! up to [`ROUNDS_MAX`] times.
+//! Each handler asks the [`Scheduler`], the leader's state machine, what to change. `with_scheduler` returns its answer
+//! with the Raft term and the state that it saw. A proposed change has no effect if another one has come first, so the
+//! handlers try again, up to [`ROUNDS_MAX`] times. A [`Step`] belongs to an action, an [`OperationStep`] to an operation.
 
 use std::time::Duration;
 
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
 
-use super::{COMMIT_TIMEOUT, Coordinator, Decided, ROUNDS_MAX, Result, refused};
+use super::{COMMIT_TIMEOUT, Coordinator, ROUNDS_MAX, Result, SchedulerOutput, refused};
 use crate::applications::messages::{ChangeCommitted, StepRequest, keeps_changing};
 use litefs_py_base::NodeId;
 use litefs_py_base::applications::{ApplicationAction, ApplicationError};
@@ -41,7 +42,7 @@ impl Coordinator {
         }
         for _ in 0..ROUNDS_MAX {
             // Plan the step. Without one, the application is as the operator wants it.
-            let Decided { term, applications, result: step } =
+            let SchedulerOutput { term, applications, result: step } =
                 self.with_scheduler(|scheduler, now, applications| {
                     self.plan(scheduler, now, applications, name, action)
                 })?;
@@ -82,7 +83,7 @@ impl Coordinator {
         let destination = destination.map(|member| self.member(member)).transpose()?;
         let deadline = Instant::now() + STANDBY_TIMEOUT;
         loop {
-            let Decided { result: is_worth_waiting, .. } =
+            let SchedulerOutput { result: is_worth_waiting, .. } =
                 self.with_scheduler(|scheduler, now, applications| {
                     scheduler.awaits_standby(now, applications, name, destination)
                 })?;
@@ -97,7 +98,7 @@ impl Coordinator {
     /// operator accepts the data as they are.
     async fn abandon_stuck_operation(&self, name: &str) -> Result<()> {
         // Only the term and the state are needed, and no decision.
-        let Decided { term, applications, .. } = self.with_scheduler(|_, _, _| ())?;
+        let SchedulerOutput { term, applications, .. } = self.with_scheduler(|_, _, _| ())?;
         if applications.check_step(name, &OperationStep::Abandon, self.approval(name)).is_ok() {
             self.propose_and_await_change(
                 term,
@@ -150,7 +151,7 @@ impl Coordinator {
     /// Marks a node as drained or not, as the leader. The applications then move off a drained node. A drain is refused
     /// if one of them cannot move.
     pub(super) async fn handle_drain(&self, node: NodeId, is_drained: bool) -> Result<()> {
-        let Decided { term, result: checked, .. } =
+        let SchedulerOutput { term, result: checked, .. } =
             self.with_scheduler(|scheduler, _, applications| {
                 if is_drained { check_all_can_leave(scheduler, applications, node) } else { Ok(()) }
             })?;
@@ -170,7 +171,7 @@ impl Coordinator {
         let machine = self.context.peers.name_of(worker.node);
         let step = OperationStep::Request { worker: *worker, machine, action: action.clone() };
         for _ in 0..ROUNDS_MAX {
-            let Decided { term, applications, result: has_lease } =
+            let SchedulerOutput { term, applications, result: has_lease } =
                 self.with_scheduler(|scheduler, now, _| {
                     scheduler.renew_worker_lease(now, name, *worker)
                 })?;
@@ -182,7 +183,7 @@ impl Coordinator {
             if !changes_anything {
                 // The request only renews the lease. No log entry proves then that this node still leads, so a quorum
                 // has to confirm that.
-                return self.then_applied_index(self.confirm_leadership(term)).await;
+                return self.applied_index_after(self.confirm_leadership(term)).await;
             }
             let change =
                 applications.operation_change(name, step.clone()).with_time(signed_unix_ms());
@@ -203,7 +204,8 @@ impl Coordinator {
     }
 }
 
-/// Whether `step` has turned the application `before` into `after`, or another change has had the same result.
+/// Whether a move or a start has turned the application `before` into `after`, or another change has had the same
+/// result. For other steps it is false, because the next round then finds nothing left to plan.
 fn has_taken_effect(step: &Step, before: &Application, after: &Application) -> bool {
     match *step {
         // A quick move may be over already.
@@ -216,7 +218,6 @@ fn has_taken_effect(step: &Step, before: &Application, after: &Application) -> b
             let was_reset = after.version.is_none() || after.version != before.version;
             after.goal == Goal::Run && (!reset_version || was_reset)
         }
-        // After a stop, the next round finds nothing left to plan.
         _ => false,
     }
 }

@@ -34,14 +34,14 @@ impl Coordinator {
     /// Asks the leader to move, stop, start or forget an application.
     pub async fn send_action(&self, request: &ActionRequest) -> Result<ChangeCommitted> {
         let handle_here =
-            || self.then_applied_index(self.handle_action(&request.name, &request.action));
+            || self.applied_index_after(self.handle_action(&request.name, &request.action));
         self.send::<ActCall, _, _>(request, REQUEST_TIMEOUT, handle_here).await
     }
 
     /// Asks the leader to move all applications off a node, or to let them return.
     pub async fn send_drain(&self, drain: &DrainRequest) -> Result<ChangeCommitted> {
         let handle_here =
-            || self.then_applied_index(self.handle_drain(drain.node, drain.is_drained));
+            || self.applied_index_after(self.handle_drain(drain.node, drain.is_drained));
         self.send::<DrainCall, _, _>(drain, REQUEST_TIMEOUT, handle_here).await
     }
 
@@ -104,13 +104,13 @@ impl Coordinator {
             ActCall::TAG => {
                 let ActionRequest { name, action } = ActCall::read_request(request)?;
                 ActCall::write_answer(
-                    &self.then_applied_index(self.handle_action(&name, &action)).await,
+                    &self.applied_index_after(self.handle_action(&name, &action)).await,
                 )
             }
             DrainCall::TAG => {
                 let DrainRequest { node, is_drained } = DrainCall::read_request(request)?;
                 DrainCall::write_answer(
-                    &self.then_applied_index(self.handle_drain(node, is_drained)).await,
+                    &self.applied_index_after(self.handle_drain(node, is_drained)).await,
                 )
             }
             _ => Err(HandlerError::UnknownTag(APPLICATIONS_METHOD)),

@@ -8,7 +8,8 @@
 //! resulting changes to Raft. A change has no effect if another one has come first, so a handler asks the scheduler again
 //! until nothing is left to change.
 //!
-//! [`forwarding`] brings requests from other nodes here, and [`commands`] handles those of operators.
+//! [`forwarding`] brings requests from other nodes here, and [`commands`] handles those of operators. [`lease_clock`]
+//! says from when a new leader counts the leases, which its predecessor may have renewed up to the election.
 
 mod commands;
 mod forwarding;
@@ -64,7 +65,7 @@ struct ForTerm<T> {
 }
 
 /// A result of the scheduler, with the term and the applications from which it was computed.
-struct Decided<T> {
+struct SchedulerOutput<T> {
     term: u64,
     applications: Arc<Applications>,
     result: T,
@@ -130,7 +131,7 @@ impl Coordinator {
                 }
                 scheduler.tick(now, applications)
             });
-            if let Ok(Decided { term, result: changes, .. }) = due {
+            if let Ok(SchedulerOutput { term, result: changes, .. }) = due {
                 // The next tick proposes again whatever has failed.
                 join_all(
                     changes.into_iter().map(|change| self.propose_and_await_change(term, change)),
@@ -148,7 +149,7 @@ impl Coordinator {
         // refusal would cost a distant guard another round trip.
         self.context.membership.until_leading().await;
         for _ in 0..ROUNDS_MAX {
-            let Decided { term, applications, result: decision } =
+            let SchedulerOutput { term, applications, result: decision } =
                 self.with_scheduler(|scheduler, now, applications| {
                     scheduler.handle_report(now, applications, report)
                 })?;
@@ -161,7 +162,7 @@ impl Coordinator {
                     continue;
                 }
                 // Before a node gets a grant, it has to *fence* the application's directory, so that the files which are
-                // still open there can never be written again. It then sends the report once more.
+                // still open there can never be written again. It then sends the report once more, with a confirmation.
                 Decision::Fence => return Ok(ReportOutcome::Fence { index }),
                 Decision::Renew(epoch) => {
                     self.confirm_leadership(term).await?;
@@ -194,7 +195,7 @@ impl Coordinator {
     fn with_scheduler<T>(
         &self,
         decide: impl FnOnce(&mut Scheduler, Duration, &Applications) -> T,
-    ) -> Result<Decided<T>> {
+    ) -> Result<SchedulerOutput<T>> {
         let mut current = self.scheduler.lock();
         let term = self.leading_term()?;
         let now = self.clock.now();
@@ -205,14 +206,14 @@ impl Coordinator {
             value: Scheduler::new(self.clock.start_of_leases(term, now)),
         });
         let result = decide(&mut scheduler.value, now, &applications);
-        Ok(Decided { term, applications, result })
+        Ok(SchedulerOutput { term, applications, result })
     }
 
     /// Proposes a change, and waits until the application has changed. Success does not mean that this change took
     /// effect, because another one may have come first.
     ///
-    /// A change has a `base`: the index of the log entry that last changed the application (or its history of releases),
-    /// or 0 if there is none. The change has no effect if that index has moved on.
+    /// A change of one application has a `base`: the index of the log entry that last changed it (for an `Operation`, its
+    /// history of updates and restores), or 0 if there is none. The change has no effect if that index has moved on.
     async fn propose_and_await_change(&self, term: u64, change: ApplicationChange) -> Result<()> {
         let change = change.with_time(signed_unix_ms());
         let has_changed = |applications: &Applications| match &change {
@@ -244,7 +245,7 @@ impl Coordinator {
     }
 
     /// Awaits a change, and returns a log index that includes it. The requesting node waits for that index.
-    async fn then_applied_index(
+    async fn applied_index_after(
         &self,
         change: impl Future<Output = Result<()>>,
     ) -> Result<ChangeCommitted> {

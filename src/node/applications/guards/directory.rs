@@ -5,9 +5,10 @@
 //!
 //! 1. [`Guards::replicate_last_writes`]: the old node commits what its instance wrote last.
 //! 2. [`Guards::fence`]: the new node revokes the write access of all file handles that are open in the directory.
-//! 3. [`Guards::preparation`]: the new node catches up with the log, and frees the old instance's file locks.
+//! 3. [`Guards::shared_preparation`]: the new node catches up with the log, and frees the old instance's file locks.
 //!
 //! Each step is caused by a report of the *guard*, the process that supervises the application on this machine.
+//! If no instance follows, [`Guards::refuse_late_writes`] takes their place.
 
 use std::sync::Arc;
 
@@ -51,7 +52,8 @@ impl Guards {
 
     /// Fences the handles in the application's directory, so that no earlier instance overwrites what a later one
     /// writes. `index` is the log entry that last changed the application, as the leader saw it. Returns `None` if the
-    /// application has changed again since. The leader then demands another fence.
+    /// application has changed again since. The leader then demands another fence. `report_lock` keeps the guard's next
+    /// report waiting.
     pub(super) async fn fence(
         &self,
         name: &str,
@@ -90,7 +92,7 @@ impl Guards {
     ///
     /// All reports of an epoch share one preparation. A report can still be on its way when the instance starts, and a
     /// second preparation would free the locks that the instance has taken.
-    pub(super) fn preparation(&self, report: &Report, epoch: u64) -> Preparation {
+    pub(super) fn shared_preparation(&self, report: &Report, epoch: u64) -> Preparation {
         let mut preparations = self.preparations.lock();
         if let Some(existing) =
             preparations.get(&report.name).filter(|existing| existing.epoch == epoch)
@@ -115,11 +117,12 @@ impl Guards {
         preparation
     }
 
-    /// Makes sure that no earlier instance changes the files of a stopped application.
+    /// Makes sure that no earlier instance changes the files of a stopped application. A read-only node cannot commit the
+    /// transaction for that, and does nothing.
     ///
     /// It takes the same step as the start of an epoch. `begin_epoch` frees the directory's locks in a transaction,
     /// after which the Raft log refuses each change of files that was built before, and may still be on its way.
-    pub async fn fence_late_writes(&self, directory: &str) -> Result<()> {
+    pub async fn refuse_late_writes(&self, directory: &str) -> Result<()> {
         if self.context.databases.shared().is_read_only() {
             return Ok(());
         }

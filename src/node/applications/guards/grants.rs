@@ -31,7 +31,8 @@ const LAG_MAX: Duration = Duration::from_secs(2);
 const FENCES_MAX: usize = 4;
 
 impl Guards {
-    /// Sends a report to the leader, and fences the directory as often as the leader demands that.
+    /// Sends a report to the leader, and fences the directory as often as the leader demands that. `report_lock` keeps the
+    /// guard's next report waiting.
     pub(super) async fn send_to_leader(
         &self,
         name: &str,
@@ -79,6 +80,7 @@ impl Guards {
         let is_fit = self.is_fit_for_grant();
         // `steady_for` says for how long the disk has been faulty, or else healthy.
         let (disk_fault, steady_for) = self.coordinator.health.disk.fault_with_age();
+        // The findings are the guard's details about this machine. `is_cut_off` means that clients cannot reach it.
         let findings = guard_report.findings.as_ref();
         Ok(LeaderReport {
             name: name.to_owned(),
@@ -130,26 +132,35 @@ impl Guards {
             answer.request_silence_ms = silence.map(|silence| silence.as_millis() as u64);
         }
 
-        // Order the end of an instance that cannot go on: its mount is gone or about to go, the node cannot write, or
-        // commits that have returned to the instance were lost.
-        let databases = &self.context.databases;
-        let loses_files =
-            epoch < self.first_index_of_mount || self.is_mount_ending.load(Ordering::Relaxed);
-        if loses_files
-            || databases.shared().is_read_only()
-            || self.write_behind.has_lost_commits(epoch)
-        {
+        if self.must_end_instance(epoch) {
             answer.is_ending = true;
         }
-        if answer.is_ending || !matches!(report.instance, InstanceReport::Idle { .. }) {
-            return answer;
+        if !answer.is_ending && matches!(report.instance, InstanceReport::Idle { .. }) {
+            // The guard is about to start an instance. With write-behind, it needs an *output gate*, which holds the
+            // answers to clients until a quorum has the changes before them.
+            answer.output_gate = if guard_report.write_behind {
+                self.write_behind.create_counters(epoch)
+            } else {
+                None
+            };
+            answer.obstacle = self.obstacle_to_start(report, epoch).await;
         }
+        answer
+    }
 
-        // The guard is about to start an instance. With write-behind, it needs an *output gate*, which holds the answers
-        // to clients until a quorum has the changes before them. An `obstacle` delays the start.
-        answer.output_gate =
-            if guard_report.write_behind { self.write_behind.create_gate(epoch) } else { None };
-        answer.obstacle = match timeout(CATCH_UP_TIMEOUT, self.preparation(report, epoch)).await {
+    /// Whether the instance of `epoch` cannot go on: its mount is gone or about to go, the node cannot write, or commits
+    /// that have returned to the instance were lost.
+    fn must_end_instance(&self, epoch: u64) -> bool {
+        let began_on_earlier_mount = epoch < self.first_index_of_mount;
+        began_on_earlier_mount
+            || self.is_mount_ending.load(Ordering::Relaxed)
+            || self.context.databases.shared().is_read_only()
+            || self.write_behind.has_lost_commits(epoch)
+    }
+
+    /// Prepares the application's directory for `epoch`, and returns why the start has to wait, if it has.
+    async fn obstacle_to_start(&self, report: &LeaderReport, epoch: u64) -> Option<String> {
+        match timeout(CATCH_UP_TIMEOUT, self.shared_preparation(report, epoch)).await {
             Ok(Ok(())) => None,
             Ok(Err(why)) => {
                 // The next report starts a new attempt.
@@ -160,7 +171,6 @@ impl Guards {
                 "the node has not caught up, or a program keeps one of the databases locked"
                     .to_owned(),
             ),
-        };
-        answer
+        }
     }
 }

@@ -31,6 +31,7 @@ pub struct InstancePort {
     pub address: SocketAddr,
     /// How the client's own address can be used as the source of the connection, if at all.
     pub sources: Option<ClientSources>,
+    /// The networks whose clients cannot keep their own address, because a firewall drops such connections.
     pub dropped_clients: Arc<DroppedClients>,
     /// Counts this connection among the instance's open requests.
     pub tracker: RequestTracker,
@@ -42,7 +43,8 @@ impl Guards {
     pub fn instance_port(&self, name: &str, epoch: u64, port_index: usize) -> Option<InstancePort> {
         let applications = self.coordinator.applications();
         let is_ending = applications.get(name)?.is_ending_on(self.context.peers.own_id());
-        if is_ending || applications.node_of_epoch(name, epoch).is_none() {
+        let is_granted = applications.node_of_epoch(name, epoch).is_some();
+        if is_ending || !is_granted {
             return None;
         }
         let ready = InstanceReport::Running { epoch, is_ready: true };
@@ -102,7 +104,8 @@ impl Guards {
             .map(|restart| restart.value)
     }
 
-    /// Whether an instance is ready that was started after the last [`Self::request_restart`].
+    /// Whether an instance is ready that was started after the last [`Self::request_restart`]. A guard's report repeats the
+    /// id of the last restart that it has carried out.
     pub fn has_restarted(&self, name: &str, epoch: u64) -> bool {
         let requested = self.requested_restart(name, epoch);
         self.by_name.lock().get(name).is_some_and(|LocalGuard { last_report, .. }| {
@@ -113,7 +116,8 @@ impl Guards {
 
     /// Tells the guards to end their instances, and waits until this node's grants are released. The node gets no new
     /// one, because it is stopping.
-    pub async fn hand_over(&self) {
+    pub async fn stop_instances(&self) {
+        // The answers to the guards' reports pass this on.
         self.is_mount_ending.store(true, Ordering::Relaxed);
         let deadline = Instant::now() + HANDOVER_TIMEOUT;
         while let Some(application) = self.held_application() {

@@ -5,8 +5,8 @@
 //! reports to this node twice a second, and each report renews the grant's lease.
 //!
 //! [`Guards::report`] refuses a second guard of the same application, stores the report, and passes it on to the leader
-//! ([`grants`]). The stored reports tell where each instance listens ([`instances`]), and which problems the guards have
-//! found ([`problems`]).
+//! ([`grants`]), and prepares the application's [`directory`] for a new grant. The stored reports tell where each instance
+//! listens ([`instances`]), and which problems the guards have found ([`problems`]). Those modules share [`Guards`].
 
 mod directory;
 mod grants;
@@ -76,7 +76,7 @@ pub struct Guards {
     /// The guards, by the names of their applications.
     by_name: Mutex<HashMap<String, LocalGuard>>,
     // The next three maps describe epochs. They outlive an entry of `by_name`, because a grant can outlive its guard.
-    /// For each application, the preparation of the last epoch that began here.
+    /// For each application, the work that brings its directory up to date for the last epoch that began here.
     preparations: Mutex<HashMap<String, ForEpoch<Preparation>>>,
     /// For each application, the last epoch whose guard was told to end it.
     ending_epochs: Mutex<HashMap<String, u64>>,
@@ -117,7 +117,7 @@ impl Guards {
     pub async fn report(&self, name: &str, report: GuardReport) -> Result<GuardAnswer> {
         let report_lock = self.record_report(name, &report).await?;
         let report_lock = Arc::new(report_lock.lock_owned().await);
-        self.check_disk(name, &report.instance)?;
+        self.refuse_if_ending_on_hung_disk(name, &report.instance)?;
         self.write_behind.apply_report(&report);
         let answer = self.send_to_leader(name, &report, &report_lock).await;
         if let Ok(GuardAnswer { epoch: Some(epoch), is_ending: true, .. }) = answer {
@@ -139,11 +139,10 @@ impl Guards {
         name: &str,
         report: &GuardReport,
     ) -> Result<Arc<tokio::sync::Mutex<()>>> {
-        let rival_report_before_wait = self.wait_for_rival(name, report).await;
+        let rival_last_seen = self.wait_for_rival(name, report).await;
         let mut guards = self.by_name.lock();
         let previous = guards.get(name);
-        if previous.is_some_and(|previous| previous.is_live_rival(report, rival_report_before_wait))
-        {
+        if previous.is_some_and(|previous| previous.is_live_rival(report, rival_last_seen)) {
             return Err(ApplicationError::Refused(format!(
                 "cannot run {name}: another guard of it is running on this machine; stop that one first"
             )));
@@ -191,7 +190,7 @@ impl Guards {
 
     /// Refuses to renew the lease of an instance that was told to end, while the disk or the mount hangs. Such an
     /// instance may never finish stopping, so it gets only the rest of its lease for that.
-    fn check_disk(&self, name: &str, instance: &InstanceReport) -> Result<()> {
+    fn refuse_if_ending_on_hung_disk(&self, name: &str, instance: &InstanceReport) -> Result<()> {
         let InstanceReport::Running { epoch, .. } = instance else { return Ok(()) };
         let is_ending = self.ending_epochs.lock().get(name) == Some(epoch);
         if is_ending && let Some(fault) = self.coordinator.health.disk.blocking_fault() {
@@ -209,10 +208,11 @@ impl LocalGuard {
         self.last_report.guard != report.guard
     }
 
-    /// Whether this is a rival that has reported again since `earlier_report`, or whose report is still being handled.
-    fn is_live_rival(&self, report: &GuardReport, earlier_report: Option<Instant>) -> bool {
+    /// Whether this is a rival that has reported again since `rival_last_seen`, or whose report is still being handled.
+    fn is_live_rival(&self, report: &GuardReport, rival_last_seen: Option<Instant>) -> bool {
         let is_report_in_progress = self.report_lock.try_lock().is_err();
-        self.is_rival(report) && (Some(self.reported_at) != earlier_report || is_report_in_progress)
+        self.is_rival(report)
+            && (Some(self.reported_at) != rival_last_seen || is_report_in_progress)
     }
 }
 

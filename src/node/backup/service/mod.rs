@@ -20,7 +20,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::status::LeaderReport;
+use self::status::PolledStatus;
 use self::targets::read_from_any;
 use super::cluster::BackupCluster;
 use super::drills::Drills;
@@ -49,9 +49,9 @@ pub struct Backups {
     uploaders: watch::Sender<Vec<(BackupTarget, Arc<Uploader>)>>,
     /// The progress channels of the uploaders that were stopped last. Each closes when its uploader's thread has handed
     /// over and ended.
-    stopped: Mutex<Vec<watch::Receiver<UploadProgress>>>,
+    handovers_in_progress: Mutex<Vec<watch::Receiver<UploadProgress>>>,
     /// On a follower, what the leader has last reported on each of this node's targets.
-    leader_reports: Mutex<Vec<LeaderReport>>,
+    leader_reports: Mutex<Vec<PolledStatus>>,
 }
 
 impl Backups {
@@ -79,7 +79,7 @@ impl Backups {
             settings,
             drills,
             uploaders: watch::Sender::default(),
-            stopped: Mutex::default(),
+            handovers_in_progress: Mutex::default(),
             leader_reports: Mutex::default(),
         })
     }
@@ -105,8 +105,9 @@ impl Backups {
                 if role.ready {
                     self.lead(&targets, role.term).await;
                 } else {
+                    // A later leadership of this node may continue the backup only if it has heard from a leader before.
                     tokio::join!(
-                        self.cluster.note_first_contact(),
+                        self.cluster.until_first_leader_contact(),
                         self.poll_leader(&targets, role.leader)
                     );
                 }
@@ -127,7 +128,7 @@ impl Backups {
 
     /// Tells the uploaders to stop, without waiting for them.
     fn stop_uploaders(&self) {
-        let mut stopped = self.stopped.lock();
+        let mut stopped = self.handovers_in_progress.lock();
         let uploaders = self.uploaders.send_replace(Vec::new());
         if !uploaders.is_empty() {
             *stopped = uploaders.iter().map(|(_, uploader)| uploader.stop()).collect();
@@ -137,7 +138,7 @@ impl Backups {
     /// Stops the uploaders before the daemon ends, and waits briefly until they have handed over.
     pub async fn hand_over(&self) {
         self.stop_uploaders();
-        let stopped = std::mem::take(&mut *self.stopped.lock());
+        let stopped = std::mem::take(&mut *self.handovers_in_progress.lock());
         let until_closed = stopped
             .into_iter()
             .map(|mut progress| async move { while progress.changed().await.is_ok() {} });

@@ -1,7 +1,7 @@
 //! Reports on every node how far the backup is in each *target*, which is a bucket or a directory.
 //!
 //! The leader reads the progress of its uploaders, one for each target. A follower polls the leader, and keeps its last
-//! answer as a [`LeaderReport`].
+//! answer as a [`PolledStatus`]. A *drill* is an automatic test restore.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,13 +25,13 @@ const UNKNOWN_BEHIND_MS: u64 = 1;
 
 /// A follower's copy of the status of one target.
 #[derive(Clone, Default)]
-pub(super) struct LeaderReport {
+pub(super) struct PolledStatus {
     status: BackupStatus,
     /// Since when the leader has not reported on the target. `None` if the last poll succeeded.
     missing_since: Option<Instant>,
 }
 
-impl LeaderReport {
+impl PolledStatus {
     /// Returns the status as of now. While the leader does not report, the backup counts as falling behind. That is shown
     /// as a failure only after [`REPORT_DELAY_MAX`].
     fn into_current_status(self) -> BackupStatus {
@@ -50,7 +50,7 @@ impl Backups {
     /// Returns the status of each target, from this node's uploaders or else from the leader's reports.
     pub fn status(&self) -> Vec<BackupStatus> {
         let from_leader =
-            self.leader_reports.lock().clone().into_iter().map(LeaderReport::into_current_status);
+            self.leader_reports.lock().clone().into_iter().map(PolledStatus::into_current_status);
         let statuses: Vec<_> = self
             .uploader_reports()
             .into_iter()
@@ -68,8 +68,8 @@ impl Backups {
         self.settings.borrow().targets.iter().map(status_of).collect()
     }
 
-    /// The status of this node's own uploaders. There are none on a follower. Release 0.5.0 expects each status to be
-    /// paired with the uploader's `claim`, although no node reads that.
+    /// The status of this node's own uploaders. There are none on a follower. A [`TargetReport`] pairs a status with the
+    /// uploader's `claim`, its mark in the target. No node reads that, but release 0.5.0 expects it.
     pub(super) fn uploader_reports(&self) -> Vec<TargetReport> {
         let report_of = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
             let UploadProgress {
@@ -131,7 +131,7 @@ impl Backups {
         let mut stored = self.leader_reports.lock();
         let updated_report = |BackupTarget { url, .. }: &BackupTarget| {
             let why = match reports.map(|all| all.iter().find(|(status, _)| status.url == *url)) {
-                Ok(Some((status, _))) => return LeaderReport { status: status.clone(), missing_since: None },
+                Ok(Some((status, _))) => return PolledStatus { status: status.clone(), missing_since: None },
                 Ok(None) => {
                     "the leader does not have this target; litefs-py config set gives it to all nodes"
                         .to_owned()
@@ -140,7 +140,7 @@ impl Backups {
             };
             let last =
                 stored.iter().find(|last| last.status.url == *url).cloned().unwrap_or_default();
-            LeaderReport {
+            PolledStatus {
                 status: BackupStatus { url: url.clone(), failure: Some(why), ..last.status },
                 missing_since: last.missing_since.or(Some(Instant::now())),
             }

@@ -1,6 +1,7 @@
 //! The life of the embedded engine, which serves the FUSE mount and replicates through the node's Raft log.
 //!
-//! The crate's `run` calls [`run`] once Raft has started. It has three phases:
+//! The crate's `run` calls [`run`] once Raft has started. [`Parts`] has what lies beneath both engines, such as Raft and
+//! the databases (in its `context`), and [`Services`] what is built on that, such as the backup. There are three phases:
 //!
 //! 1. It waits until the log is replayed into the databases, mounts them, and starts the services and the HTTP API.
 //! 2. [`serve`] waits for a reason to end.
@@ -77,7 +78,7 @@ pub async fn run(
 ) -> Result<EngineExit, NodeError> {
     let databases = &parts.context.databases;
     databases.begin_catching_up();
-    // A newcomer, which has just joined, is mounted first and shows its progress. `catch_up` opens its databases later.
+    // A newcomer, which has just joined, is mounted first and shows its progress. `finish_start` opens its databases later.
     let is_newcomer = parts.directory.is_newcomer();
     if !is_newcomer && !open_databases_unless_stopped(parts, signals).await? {
         tracing::info!("stopping; the log is not replayed to its end");
@@ -87,7 +88,7 @@ pub async fn run(
         return Ok(EngineExit::BeforeReplay);
     }
     // A halt is checked only after the replay, so that the databases have all of this node's transactions if the operator
-    // saves them. Programs must not go on waiting for the previous daemon's mount then.
+    // saves them. Programs may be waiting on the mount that the previous daemon has left paused, so that is ended.
     let halt = parts.context.raft.halted().borrow().clone();
     if let Some(why) = halt {
         if parts.paused_mount.lock().is_some() {
@@ -115,7 +116,7 @@ pub async fn run(
     sd_status::report_stopping();
     let tasks = &parts.context.tasks;
     match exit {
-        // Long work goes on, because a program that waits for it must not get an error.
+        // Long work, such as a large transaction, is not aborted, because a program that waits for it must not get an error.
         EngineExit::Restart => {
             prepare_next_start(parts, services, signal).await;
             tasks.mark_stopping();
@@ -128,7 +129,7 @@ pub async fn run(
                 prepare_next_start(parts, services, signal).await;
             }
             tasks.mark_stopping();
-            services.applications.hand_over().await;
+            services.applications.stop_instances().await;
             let unmounted = stop(parts, services, api, mount).await?;
             // A failure to unmount is reported only if there is no earlier error.
             Ok(EngineExit::Stopped(outcome.and(unmounted)))
@@ -168,12 +169,13 @@ async fn serve(
                 && run_blocking(move || fd_store::is_restart(signal)).await?;
             if is_restart { EngineExit::Restart } else { EngineExit::Stopped(Ok(())) }
         }
-        // `catch_up` runs beside the serving, and returns only with an error.
-        failed = catch_up(parts, is_newcomer) => EngineExit::Stopped(failed),
+        // `finish_start` runs beside the serving, and returns only with an error.
+        failed = finish_start(parts, is_newcomer) => EngineExit::Stopped(failed),
         () = mount_is_gone => {
             let path = config.mount.path.display().to_string();
             EngineExit::Stopped(Err(NodeError::MountEnded(path)))
         }
+        // The cluster turns out to use LiteFS.
         other = parts.context.membership.until_other_engine() => EngineExit::Stopped(Err(other.into())),
         why = parts.removed() => EngineExit::Removed(why),
         why = parts.halted() => EngineExit::Halted(why),
@@ -320,7 +322,7 @@ fn end_mount_with_process(config: &Config) {
 
 /// Waits until readers see everything that was committed before the node started, and then marks the node as caught up.
 /// It returns only if that fails.
-async fn catch_up(parts: &Parts, is_newcomer: bool) -> Result<(), NodeError> {
+async fn finish_start(parts: &Parts, is_newcomer: bool) -> Result<(), NodeError> {
     let databases = &parts.context.databases;
     let committed = parts.context.raft.catch_up().await;
     if is_newcomer {

@@ -4,7 +4,8 @@
 //!
 //! - The [`NodeInfo`] is known without waiting for the disk, and is put together for each answer.
 //! - The [`Condition`] has to be measured: whether the node is ready, which content of large files (*blocks*) it lacks,
-//!   and the problems that its parts report. The last one is stored in the [`HealthView`].
+//!   and the problems that its parts report. The [`HealthView`] stores the latest one in a [`MemberHealth`], beside
+//!   the node's clock.
 //!
 //! Before another node may stop, this one is asked for a *self-test*, which measures afresh and more thoroughly. A
 //! *witness* is a third machine without data, which lets one of two nodes continue alone.
@@ -168,7 +169,7 @@ impl OwnHealth {
         }
     }
 
-    /// Returns the [`NodeInfo`] in the envelope in which it is sent.
+    /// Returns the [`NodeInfo`] in the wrapper in which it is sent.
     pub fn node_info_message(&self) -> NodeInfoMessage {
         NodeInfoMessage { info: Some(self.node_info()), ..NodeInfoMessage::default() }
     }
@@ -239,10 +240,11 @@ impl OwnHealth {
         };
         let unreachable = status.members.into_iter().filter(|member| !member.reachable);
         let mut problems = self.problems_of_parts(&status.name);
-        if files
-            .map_or(Ok(false), |files| files.has_lost_and_found_files())
-            .map_err(UnknownBecause::failed)?
-        {
+        let has_lost_and_found = match files {
+            Some(files) => files.has_lost_and_found_files().map_err(UnknownBecause::failed)?,
+            None => false,
+        };
+        if has_lost_and_found {
             let text = "lost+found on the mount has writes that did not reach their files";
             problems.push(SafetyProblem::new(ProblemKind::LostAndFound, "", text));
         }
@@ -299,14 +301,15 @@ impl OwnHealth {
     }
 
     /// The differences that this node has found itself: between its data and another member's, and between its database
-    /// files and its Raft log. The latter are those of `all` that name this node alone.
+    /// files and its Raft log. The engine reports the latter as differences that name this node alone.
     fn own_data_differences(
         &self,
         own_name: &str,
-        all: Vec<DataDifference>,
+        from_engine: Vec<DataDifference>,
     ) -> Vec<DataDifference> {
         let mut own = self.view.own_data_differences();
-        own.extend(all.into_iter().filter(|difference| difference.nodes == [own_name]));
+        let is_against_own_log = |difference: &DataDifference| difference.nodes == [own_name];
+        own.extend(from_engine.into_iter().filter(is_against_own_log));
         own
     }
 }

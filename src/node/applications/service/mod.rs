@@ -10,7 +10,10 @@
 //! 2. This node waits until it has applied that entry ([`ApplicationService::until_applied`]).
 //! 3. It waits until the application has finished starting, stopping or moving ([`is_at_rest`]), and returns its status.
 //!
-//! The requests of guards go to [`Guards`].
+//! The requests of guards go to [`Guards`], and [`drain`] empties a member of its applications. [`Applications`] is the
+//! replicated state, and `api::Applications` the API's trait.
+
+mod drain;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -25,7 +28,7 @@ use super::describe::{describe_application, describe_history, describe_operation
 use super::guards::Guards;
 use super::leadership::follow_writes;
 use super::logs::{NamedLogRequest, read_log};
-use super::messages::{ActionRequest, ChangeCommitted, DrainRequest, StepRequest, unavailable};
+use super::messages::{ActionRequest, ChangeCommitted, StepRequest, unavailable};
 use super::restart::RestartRequest;
 use super::reverting::revert_abandoned;
 use super::spare_connections::SpareConnections;
@@ -69,6 +72,7 @@ fn is_at_rest(applications: &Applications, name: &str) -> bool {
     // An application that runs on every machine has an instance on each, of which one is the *active* one. It is at rest
     // when no instance is changing, and the active role is not on its way to another machine.
     if let Some(instances) = applications.instance_statuses(name) {
+        // The `holder` is the active instance's node, and `is_ending` says that it is giving that role up.
         let is_active_role_moving = application.is_ending() || application.holder().is_none();
         let awaits_active =
             application.state() == ApplicationState::Running && is_active_role_moving;
@@ -105,8 +109,8 @@ impl ApplicationService {
         })
     }
 
-    /// Begins to accept the reports of guards. If `is_new_mount`, programs have lost the files that they had open under
-    /// the previous daemon.
+    /// Begins to accept the reports of guards. If `is_new_mount`, instances have lost the files that they had open under
+    /// the previous daemon, and are told to end.
     pub fn admit_guards(&self, context: &Arc<NodeContext>, files: Arc<Files>, is_new_mount: bool) {
         self.guards.get_or_init(|| Guards::new(context, &self.coordinator, files, is_new_mount));
         // This task undoes each operation whose worker has died halfway. That needs the mount.
@@ -118,9 +122,9 @@ impl ApplicationService {
 
     /// Tells the instances on this machine to stop, and waits until their grants are released. It is called before the
     /// mount ends.
-    pub async fn hand_over(&self) {
+    pub async fn stop_instances(&self) {
         if let Some(guards) = self.guards.get() {
-            guards.hand_over().await;
+            guards.stop_instances().await;
         }
     }
 
@@ -221,7 +225,7 @@ impl ApplicationService {
             && application.goal == Goal::Stop
             && !application.is_granted()
         {
-            self.guards()?.fence_late_writes(&application.options.directory).await?;
+            self.guards()?.refuse_late_writes(&application.options.directory).await?;
         }
         Ok(self.describe(&applications, name).ok())
     }
@@ -241,7 +245,7 @@ impl ApplicationService {
 
     /// Records one step of an operation, for its worker. The step `Pause` stops the application. It also waits until
     /// that has happened, so that the worker can change the application's data.
-    async fn record_operation_step(
+    async fn commit_operation_step(
         &self,
         name: &str,
         request: OperationRequest,
@@ -273,67 +277,9 @@ impl ApplicationService {
                 timeout_at(deadline, self.coordinator.until(has_stopped)).await
             && let Some(stopped) = applications.get(name)
         {
-            self.guards()?.fence_late_writes(&stopped.options.directory).await?;
+            self.guards()?.refuse_late_writes(&stopped.options.directory).await?;
         }
         Ok(api::Applications::history(self, name))
-    }
-
-    /// Moves all applications and then the Raft leadership off a member, and waits up to `wait_max` for each.
-    async fn drain_member(
-        &self,
-        member: &str,
-        wait_max: Duration,
-    ) -> Result<Vec<ApplicationStatus>> {
-        let node = self.coordinator.member(member)?;
-        let deadline = Instant::now() + wait_max;
-        let committed =
-            self.coordinator.send_drain(&DrainRequest { node, is_drained: true }).await?;
-        self.until_applied(committed, deadline).await?;
-        let have_all_moved = |applications: &Applications| {
-            applications.all().all(|(name, application)| {
-                application.grant_on(node).is_none() && is_at_rest(applications, name)
-            })
-        };
-        let moved = timeout_at(deadline, self.coordinator.until(have_all_moved)).await;
-        moved.map_err(|_| {
-            unavailable("the applications are still moving; litefs-py app list shows them")
-        })?;
-        self.take_leadership_from(node, wait_max).await?;
-        Ok(self.list())
-    }
-
-    /// Lets applications run on a drained member again.
-    async fn undrain_member(
-        &self,
-        member: &str,
-        wait_max: Duration,
-    ) -> Result<Vec<ApplicationStatus>> {
-        let node = self.coordinator.member(member)?;
-        let deadline = Instant::now() + wait_max;
-        let committed =
-            self.coordinator.send_drain(&DrainRequest { node, is_drained: false }).await?;
-        self.until_applied(committed, deadline).await?;
-        Ok(self.list())
-    }
-
-    /// Moves the Raft leadership to another voter, if `node` has it.
-    async fn take_leadership_from(&self, node: NodeId, wait_max: Duration) -> Result<()> {
-        let others = self.context.peers.voters_except(node);
-        if self.context.membership.leader().ok() != Some(node) || others.is_empty() {
-            return Ok(());
-        }
-        // The cluster's history records who has asked for the change.
-        let asked_by = "litefs-py app drain";
-        let any_successor = None;
-        let handed = if node == self.context.peers.own_id() {
-            self.context.membership.switch_over(any_successor, asked_by.to_owned()).await
-        } else {
-            self.context
-                .membership
-                .ask_to_switch_over(node, any_successor, asked_by, wait_max)
-                .await
-        };
-        handed.map(drop).map_err(|error| unavailable(&error))
     }
 }
 
@@ -383,7 +329,7 @@ impl api::Applications for ApplicationService {
         request: OperationRequest,
         wait_max: Duration,
     ) -> BoxedFuture<'a, Result<ReleaseHistory>> {
-        Box::pin(self.record_operation_step(name, request, wait_max))
+        Box::pin(self.commit_operation_step(name, request, wait_max))
     }
 
     fn drain<'a>(
