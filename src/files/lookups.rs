@@ -63,11 +63,40 @@ impl Tree {
             let entry = self.entry(file).ok().flatten()?;
             if self.revision() == revision { Some(entry) } else { None }
         };
-        self.read_cached(
-            |lookups| &mut lookups.children,
-            key,
-            |tables| tables.entries().child_with_cache(parent, name, cached_entry),
-        )
+        let read = |tables: &Tables<'_>| {
+            let child = tables.entries().child_with_cache(parent, name, cached_entry)?;
+            self.cache_for_open(tables, revision, child.as_ref())?;
+            Ok(child)
+        };
+        self.read_cached(|lookups| &mut lookups.children, key, read)
+    }
+
+    /// Returns the row of each of these names in a directory, without following hard links.
+    pub fn child_rows(&self, parent: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
+        let revision = self.revision();
+        let read_row = |tables: &Tables<'_>, name| {
+            let row = tables.entries().child_row(parent, name)?;
+            self.cache_for_open(tables, revision, row.as_ref())?;
+            Ok(row)
+        };
+        self.read(|tables| names.iter().map(|name| read_row(tables, name)).collect())
+    }
+
+    /// Caches the result of [`Self::entry_with_pieces`] for a file that was just found. Programs mostly open such a file
+    /// next, and one more query here costs a fraction of another transaction then. `revision` is from before `tables`.
+    fn cache_for_open(
+        &self,
+        tables: &Tables<'_>,
+        revision: Revision,
+        entry: Option<&Entry>,
+    ) -> Result<()> {
+        let Some(entry) = entry else { return Ok(()) };
+        // Under the name of a hard link, the entry differs from the one that its id gives.
+        if entry.is_file() && entry.link_row.is_none() && entry.size <= CACHED_FILE_BYTES_MAX {
+            let read = || Ok(Some((entry.clone(), tables.entries().pieces(entry.id)?)));
+            self.lookups.get_or_read(revision, |all| &mut all.entries_with_pieces, entry.id, read)?;
+        }
+        Ok(())
     }
 
     /// Like [`Self::path`], but it caches only the path of the directory, which all its files share.
@@ -163,6 +192,18 @@ impl LookupCache {
         }
         Ok(result)
     }
+
+    /// Keeps the cached paths across one record that has moved or removed no name, because each change of a file needs
+    /// the path of its directory. It does nothing if the revisions `before` and `after` differ by more than that record.
+    pub fn keep_paths(&self, before: Revision, after: Revision) {
+        let CacheState { as_of, results } = &mut *self.0.lock();
+        let is_only_change = after == Revision { generation: before.generation + 1, ..before };
+        if is_only_change && *as_of == Some(before) {
+            *as_of = Some(after);
+            let paths = std::mem::take(&mut results.paths);
+            *results = CachedLookups { paths, ..CachedLookups::default() };
+        }
+    }
 }
 
 #[cfg(test)]
@@ -180,6 +221,18 @@ mod tests {
         assert_eq!(path(&cache, 1, || "old"), b"old");
         assert_eq!(path(&cache, 1, || "unread"), b"old");
         assert_eq!(path(&cache, 2, || "new"), b"new");
+    }
+
+    #[test]
+    fn paths_are_kept_across_one_record_and_no_other_change() {
+        let cache = LookupCache::default();
+        path(&cache, 1, || "old");
+        cache.keep_paths(Revision::empty(1), Revision::empty(2));
+        assert_eq!(path(&cache, 2, || "unread"), b"old");
+        cache.keep_paths(Revision::empty(2), Revision::empty(4));
+        assert_eq!(path(&cache, 4, || "new"), b"new");
+        cache.keep_paths(Revision::empty(5), Revision::empty(6));
+        assert_eq!(path(&cache, 6, || "newer"), b"newer");
     }
 
     #[test]

@@ -160,9 +160,7 @@ impl Names {
     /// Returns the row that each of these names of a directory has now. A hard link gives its own row, not its file's.
     // RENAME entries_named -> rows_of_names
     pub fn entries_named(&self, directory: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
-        self.context.tree.read(|tables| {
-            names.iter().map(|name| tables.entries().child_row(directory, name)).collect()
-        })
+        self.context.tree.child_rows(directory, names)
     }
 
     /// Returns the id and the mode of the file that has each of these names, following hard links.

@@ -51,6 +51,20 @@ pub enum Action {
     Content(NewContent),
 }
 
+impl Action {
+    /// Whether an existing entry may lose its path, or get another one.
+    pub fn changes_paths(&self) -> bool {
+        match self {
+            Self::Remove { .. } | Self::Rename { .. } | Self::Exchange { .. } => true,
+            Self::Make { .. }
+            | Self::Link { .. }
+            | Self::Attributes { .. }
+            | Self::Xattr { .. }
+            | Self::Content(_) => false,
+        }
+    }
+}
+
 /// The attributes that a call sets. `None` leaves one as it is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewAttributes {

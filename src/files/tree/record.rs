@@ -9,7 +9,7 @@ use std::ops::Range;
 use super::Tree;
 use crate::error::Result;
 use crate::records::{Durability, OwnRecord, Record, SoleWriter};
-use crate::tables::Tables;
+use crate::tables::{Action, Tables};
 use litefs_py_store::{OwnConnection, off_worker};
 
 /// With a larger overlay, a change becomes a transaction, which folds the records. That still fits into one Raft entry.
@@ -89,6 +89,7 @@ impl Tree {
             // says whether it follows one.
             let own_record = OwnRecord::new(writer.clone(), &record, durability, changed_keys)?;
             let mut overlay = self.overlay.lock();
+            let revision_before = self.revision();
             let add_to_journal = |follows_commit| {
                 self.own_records
                     .add(OwnRecord { follows_pending_commit: follows_commit, ..own_record })
@@ -98,6 +99,9 @@ impl Tree {
             }
             // If the overlay has changed while `work` ran, the next reader rebuilds it, including this record.
             overlay.add(connection, overlay_generation, (own_id, &writer.directory), record.number);
+            if !record.actions.iter().any(Action::changes_paths) {
+                self.lookups.keep_paths(revision_before, self.revision());
+            }
             Ok(Some((value, record.number)))
         };
         let recorded = off_worker(|| self.with_connection(&make_record))?;
