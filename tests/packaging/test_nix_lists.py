@@ -209,7 +209,7 @@ def test_the_module_and_the_guard_agree_on_what_belongs_to_the_machine():
 def test_the_drop_ins_of_the_module_replace_those_of_the_guard():
     names = dict(re.findall(r'const (\w+): &str = "(.+)"', text_of("src/guard/systemd/unit.rs")))
     assert f'permits = "{names["PERMITS"]}"' in text_of("nixos/modules/apps.nix")
-    assert f'.d/{names["DROP_IN"]}"' in text_of("nixos/modules/apps.nix")
+    assert f'.d/{names["PERMIT_DROP_IN"]}"' in text_of("nixos/modules/apps.nix")
 
 
 def test_the_module_and_the_program_agree_on_the_directories_in_var_lib():
