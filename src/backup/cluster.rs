@@ -2,8 +2,8 @@
 //! implements it, and so does the simulation in the tests.
 //!
 //! The cluster stores its directories and ordinary files in one database, the *tree*. The content of large files is in
-//! separate *blocks*. A block is *published* when a file first uses it, and then gets a number that is higher than all
-//! earlier ones.
+//! separate *blocks*. A block gets an *id* when it is created. It is *published* when a file first uses it, and then also
+//! gets a *publication number*. Both only ever rise.
 //!
 //! A *claim* is a random token that a leader stores on a quorum and writes into the backup, to mark the backup as its
 //! own. A later leader that finds a known claim there can tell that the backup belongs to its cluster.
@@ -45,6 +45,7 @@ impl DatabaseVersion {
 
 /// The states of all databases that have pages, as of the Raft log entry `index`.
 #[derive(Debug, Clone, Default)]
+// RENAME Committed -> CommittedVersions
 pub struct Committed {
     pub index: u64,
     pub databases: BTreeMap<DatabaseName, DatabaseVersion>,
@@ -56,16 +57,16 @@ pub struct Committed {
 
 /// A guard that holds back new commits. The leader puts no transaction into its log until all clones of it are dropped,
 /// or some milliseconds have passed.
+// RENAME Pause -> PauseGuard
 pub type Pause = Arc<dyn Send + Sync>;
 
 /// A list of blocks of the tree.
 pub struct BlockList {
-    /// Each block with the number of its publication, which is 0 if no file has used it yet.
+    /// Each block after its publication number, which is 0 if no file has used it yet.
     pub blocks: Vec<(i64, Block)>,
-    /// A bound for both ids and publication numbers. A block that is created after this list gets a higher id, and one
-    /// that is published after it a higher number.
+    /// No id or publication number so far is higher than this, and all later ones are.
     pub last_number: i64,
-    /// Keeps this node from deleting the blocks for as long as the list lives.
+    /// Has the ids of the blocks, and keeps this node from deleting them for as long as the list lives.
     pub pin: BlockPin,
 }
 
@@ -81,8 +82,8 @@ pub trait Cluster: Send + Sync {
     fn is_listening(&self, address: &str) -> bool;
 
     /// Holds back new commits. Returns once the transactions that were under way can be read, and the tree has all
-    /// changes of files. The pause may time out early, so the caller has to check the positions at which it reads the
-    /// databases.
+    /// changes of files. The pause may time out early, so the caller has to check which transaction it then reads of each
+    /// database.
     fn pause(&self) -> Pause;
 
     /// The index of the last log entry that this node has applied.
@@ -91,11 +92,12 @@ pub trait Cluster: Send + Sync {
     /// The states of the databases as of that entry.
     fn committed(&self) -> Committed;
 
-    /// The states that the databases had when this node began to lead. The leader of the earlier `term` has read no
-    /// later ones.
+    /// The states that the databases had when this node began to lead. No upload by the leader of the earlier `term` can
+    /// have a later state. So where the backup has these states already, no late upload can add anything to it.
     ///
     /// Returns `None` unless this process has been in contact with a leader since that term. A cluster that was started
     /// from copied disks has not, and must not add its own history to the files of the original.
+    // RENAME inherited_from -> versions_at_election
     fn inherited_from(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>>;
 
     /// Milliseconds since 1970, by the clocks of the quorum as [`Cluster::compare_clocks`] last found them.
@@ -117,11 +119,12 @@ pub trait Cluster: Send + Sync {
     /// Tracks from now on which pages of a database change.
     fn watch(&self, name: &DatabaseName) -> Result<Box<dyn ChangeTracker>, BackupError>;
 
-    /// Lists all blocks, or those that were published after a number. Returns `None` if the tree has format 1, which
-    /// has no blocks.
+    /// Lists all blocks, or those that were published after a number. Returns `None` if the tree still has its first
+    /// format, which has no blocks.
     ///
-    /// `tree_read_at_uptime` is when the caller began to read the tree. The list includes the blocks of the state that
-    /// the caller has read. The call fails if the read is so old that some of those may have been deleted.
+    /// `tree_read_at_uptime` is when the caller began to read the tree, by `clock::since_boot`. The list includes the
+    /// blocks of the state that the caller has read. The call fails if the read is so old that some of those may have been
+    /// deleted.
     fn list_blocks(
         &self,
         published_after: Option<i64>,
@@ -138,12 +141,12 @@ pub trait Cluster: Send + Sync {
 /// Tracks which pages of one database change. It never shows a state that was committed after this leader's term.
 pub trait ChangeTracker: Send {
     /// Begins a read transaction. Adds to `changed` the pages that have changed since the last call, even if it fails.
-    /// `sums` gets the checksum of every page. Returns `None` if the database's files were replaced, so that it needs a
-    /// new tracker.
+    /// `page_checksums` gets the checksum of every page. Returns `None` if the database's files were replaced, so that
+    /// it needs a new tracker.
     fn read(
         &self,
         changed: &mut PageSet,
-        sums: Option<&mut Vec<u64>>,
+        page_checksums: Option<&mut Vec<u64>>,
     ) -> Result<Option<Box<dyn ReadTransaction + '_>>, BackupError>;
 }
 

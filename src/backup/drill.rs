@@ -57,6 +57,8 @@ pub struct DrillFindings {
     #[serde(rename = "is_of_all")]
     pub covers_all_databases: bool,
     /// How many databases were restored and found intact.
+    #[serde(rename = "proven")]
+    // RENAME proven -> intact_count
     pub proven: usize,
     /// What went wrong first.
     pub failure: Option<String>,
@@ -158,9 +160,10 @@ impl Drill<'_> {
         }
     }
 
-    /// Restores one database, whose newest backup files are in the directory that `line` describes.
+    /// Restores one database. `line` describes the directory with its newest full copy and the later changes.
     ///
-    /// A damaged block counts as damage of the tree, because blocks are sent again only with the tree's next full copy.
+    /// An error is one of this database. For the tree, the blocks are checked too, and the findings list the unreadable
+    /// ones. They also count as damage of the tree, because blocks are sent again only with the tree's next full copy.
     fn restore_database(
         &mut self,
         name: &DatabaseName,
@@ -176,17 +179,23 @@ impl Drill<'_> {
             return Err(target.damaged(&line.directory(name), why));
         }
         let restored = ScratchCopy::download(target, &plan, self.scratch)?;
+        // Only the tree uses blocks.
         if line.uses_blocks {
-            self.tree_blocks = (self.options.list_blocks)(restored.path())
-                .map_err(io_at("reading the blocks of", restored.path()))?;
-            let cursor = if self.options.is_exhaustive {
-                DrillCursor::default()
-            } else {
-                catalog.summary.drill_cursor
-            };
-            check_blocks(target, &self.tree_blocks, cursor, &mut self.findings)?;
+            self.check_blocks_of_tree(&restored)?;
         }
         Ok(restored)
+    }
+
+    /// Lists the blocks of the restored tree in `tree_blocks`, and reads those whose turn it is.
+    fn check_blocks_of_tree(&mut self, tree: &ScratchCopy) -> Result<(), BackupError> {
+        self.tree_blocks = (self.options.list_blocks)(tree.path())
+            .map_err(io_at("reading the blocks of", tree.path()))?;
+        let cursor = if self.options.is_exhaustive {
+            DrillCursor::default()
+        } else {
+            self.catalog.summary.drill_cursor
+        };
+        check_blocks(self.target, &self.tree_blocks, cursor, &mut self.findings)
     }
 }
 
@@ -204,8 +213,8 @@ fn find_and_check_moment(
         Ok((moment, _)) => (moment, None),
         Err(error) => (None, Some(error.to_string())),
     };
-    // The drill goes through the catalog's databases, so it would miss one that only the moment names. The catalog may
-    // just be outdated, in which case `Plan::for_moment` finds the database in a newer one.
+    // The drill goes through the catalog's databases, so it would miss one that only the moment names. The moment may just
+    // be newer than `catalog`. `Plan::for_moment` then reads the catalog again, and fails only if that lacks it too.
     let positions = moment.iter().flat_map(|moment| &moment.positions);
     let mut unlisted = positions.filter(|(name, _)| !catalog.databases().contains_key(*name));
     let lost = unlisted
@@ -214,13 +223,14 @@ fn find_and_check_moment(
     moment
 }
 
-/// Returns the newest moment that has all databases, and whether the backup shows signs of a later one.
+/// Returns the newest moment that has all databases. The [`Freshness`] says whether the backup shows signs of a later
+/// moment, and why that one cannot be used.
 fn search_newest_moment(
     target: &Target,
     catalog: &Catalog,
 ) -> Result<(Option<Moment>, Freshness), BackupError> {
     let (is_needed, time_limit_ms) = (&|_: &DatabaseName| true, None);
-    let search = MomentSearch::new(target, catalog, time_limit_ms, is_needed)?;
+    let search = MomentSearch::for_restore(target, catalog, time_limit_ms, is_needed)?;
     let (time_ms, positions) =
         search.moment.as_ref().map_or_default(|moment| (moment.time_ms, moment.positions.clone()));
     let candidate = Candidate { target, catalog, search: &search, is_needed, positions, time_ms };
@@ -228,8 +238,9 @@ fn search_newest_moment(
     Ok((search.moment, freshness))
 }
 
-/// Lists the files that restore a database as of the moment, as a restore of its directory would. A restore of the
-/// database alone may use later files too, so those are downloaded and checked here.
+/// Lists the files from which the drill restores a database. That is normally its state in the moment, which a restore
+/// of several databases takes. A restore of this database alone takes its newest state, so the additional files of that
+/// are downloaded and checked here.
 fn plan_and_check_later_files(
     target: &Target,
     catalog: &Catalog,
@@ -335,33 +346,38 @@ fn check_kept_copies(
     let mut damage = None;
     for (name, history) in catalog.databases() {
         for (index, copy) in history.copies.iter().enumerate() {
+            // An entry without content records a copy that could not be made.
             let Some(content) = &copy.content else { continue };
             let is_todays_turn = index == day % history.copies.len();
             // Trying to read a missing file produces the error that reports it.
             let is_missing = !stored_files.contains(&format!("{}.ltx", content.file));
             // A damaged copy cannot be uploaded again, so the scheduled drills report it only once.
             if options.is_exhaustive || ((is_todays_turn || is_missing) && !content.is_damaged) {
-                match read_kept_copy(target, content, copy.position) {
-                    Err(error) if error.is_damage() => {
-                        findings.damaged_copies.push((name.clone(), content.file.clone()));
-                        damage.get_or_insert(error);
-                    }
-                    read => read?,
+                let read = read_kept_copy(target, content, copy.position);
+                if let Some(error) = damage_in(read)? {
+                    findings.damaged_copies.push((name.clone(), content.file.clone()));
+                    damage.get_or_insert(error);
                 }
             }
             // Missing blocks are also reported only once.
             if options.is_exhaustive || !content.lacks_blocks {
-                match check_copy_has_blocks(target, content, &stored_block_ids) {
-                    Err(error) if error.is_damage() => {
-                        findings.incomplete_copies.push(content.file.clone());
-                        damage.get_or_insert(error);
-                    }
-                    checked => checked?,
+                let checked = check_copy_has_blocks(target, content, &stored_block_ids);
+                if let Some(error) = damage_in(checked)? {
+                    findings.incomplete_copies.push(content.file.clone());
+                    damage.get_or_insert(error);
                 }
             }
         }
     }
     damage.map_or(Ok(()), Err)
+}
+
+/// Returns the error of a check if it is damage in the backup. Any other error ends the drill's step.
+fn damage_in(checked: Result<(), BackupError>) -> Result<Option<BackupError>, BackupError> {
+    match checked {
+        Err(error) if error.is_damage() => Ok(Some(error)),
+        checked => checked.map(|()| None),
+    }
 }
 
 /// Reads a kept copy to its end, and fails unless it has this position and the right checksum.

@@ -76,7 +76,7 @@ impl Source {
                 return Plan::new(&self.target, &self.catalog, database, wanted);
             }
         };
-        let plan = JointPlan::for_database(&self.target, &self.catalog, database, at_ms)?;
+        let plan = Plan::at_time(&self.target, &self.catalog, database, at_ms)?;
         self.check_is_not_behind(at_ms, plan.time_ms)?;
         Ok(plan)
     }

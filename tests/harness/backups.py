@@ -78,7 +78,7 @@ def backing_up(nodes, *targets, **settings):
 
 
 def until_uploads_end(nodes):
-    """A node does not wait for its uploads when it loses a target (src/backup/upload/worker.rs), so they can still change that."""
+    """A node does not wait for its uploads when it loses a target (src/backup/upload/worker/), so they can still change that."""
 
     def is_uploading(node):
         with suppress(FileNotFoundError, ProcessLookupError):

@@ -115,6 +115,11 @@ pub struct BlockManifest {
 }
 
 impl BlockManifest {
+    /// A manifest of these ids, without any later blocks.
+    pub fn exactly(ids: Vec<BlockId>) -> Self {
+        Self { last_number: i64::MAX, ids }
+    }
+
     pub fn path(line: &LineInfo) -> String {
         format!("{}/blocks", line.directory(&DatabaseName::tree()))
     }

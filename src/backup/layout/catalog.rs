@@ -1,8 +1,12 @@
 //! The *catalog* is the index of a backup *target* (a bucket or a directory): who writes it, and what can be restored.
 //!
-//! For each database, it lists the valid *lines*, each a directory with one full copy and the later changes. It also
-//! lists the *kept states*, the daily, weekly, monthly and named restore points that outlive the lines. Its *claim*
-//! identifies the Raft leader that may write to the target.
+//! It has three things:
+//!
+//! - For each database, the valid generations of its backup, called *lines*. Each is a directory with one full copy and
+//!   the later changes.
+//! - The *kept states*, the daily, weekly, monthly and named restore points. A background job copies their databases out
+//!   of the lines, so that they outlive those. Each result is a [`KeptCopy`].
+//! - The *claim*, a token that identifies the Raft leader that may write to the target.
 //!
 //! The catalog is a series of numbered JSON files, its *revisions*. A writer creates the number after the one that it
 //! knows, and the storage refuses that if the name is taken. So a leader that was paused or partitioned changes nothing
@@ -15,11 +19,12 @@ use serde::{Deserialize, Serialize};
 use super::json_file::{self, JSON_BYTES_MAX};
 use super::kept::{KeptCopy, KeptState, Stage};
 use super::lines::{CATALOG_DIRECTORY, History, LineInfo};
+use super::litestream::check_for_litestream;
 use super::old_formats;
 use crate::error::BackupError;
 use crate::storage::Target;
+use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
-use litefs_py_base::{DatabaseName, Position};
 use litefs_py_logic::cluster::BackupClaim;
 
 /// The version of everything in a target. Format 3 adds kept states. A catalog without any is still written as format
@@ -30,9 +35,6 @@ const FORMAT_WITHOUT_KEPT_STATES: u32 = 2;
 
 /// The distance between two revisions that list all databases. Tests use a short one, so that they cross it often.
 const FULL_PERIOD: u64 = if cfg!(test) { 2 } else { 32 };
-
-/// How many directories of a target without a catalog are searched for files of Litestream.
-const DIRECTORIES_SEARCHED: usize = 20;
 
 /// What each revision says of the whole backup.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -55,7 +57,7 @@ pub struct Summary {
     /// When the last drill of all databases ended that found nothing wrong.
     #[serde(rename = "proven_ms")]
     pub last_good_drill_ms: Option<i64>,
-    /// Since when every writer has recorded moments, the restore points that cover all databases.
+    /// A search for restore points (*moments*) goes back no further than this. Earlier writers did not record them.
     pub moments_since_ms: Option<i64>,
     /// Where the members of the cluster listen.
     pub addresses: Vec<String>,
@@ -63,11 +65,11 @@ pub struct Summary {
     /// The kept states, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<KeptState>,
-    /// The last midnight for which a leader has tried to add a kept state.
+    /// The last midnight for which a leader has looked for the daily, weekly or monthly state to keep.
     #[serde(rename = "midnight_ms")]
     pub last_handled_midnight_ms: Option<i64>,
-    /// The time that counts as the present when the ages of kept states are judged. It is normally that midnight, but
-    /// follows a jump of the clocks only slowly, so that wrong clocks cannot expire all states at once.
+    /// Kept states expire by this time in place of the wall clock. It is normally `last_handled_midnight_ms`, but gains
+    /// at most one extra day at each midnight, so that wrong clocks cannot expire all states at once.
     #[serde(rename = "expiry_ms")]
     pub retention_clock_ms: Option<i64>,
 }
@@ -178,11 +180,14 @@ impl Catalog {
     pub fn is_damaged(&self, state: &KeptState) -> bool {
         let mut copies = self.databases.values().flat_map(|history| &history.copies);
         match state.stage {
+            // It has not been copied yet, and the lines still have it.
             Stage::Pending => false,
+            // One of its copies could not be made, cannot be read, or lacks pieces of large files.
             Stage::Copied => copies.any(|copy| {
                 copy.serves(state)
                     && copy.intact_content().is_none_or(|content| content.lacks_blocks)
             }),
+            // The restore point itself could not be read for copying.
             Stage::Lost => true,
         }
     }
@@ -299,60 +304,4 @@ fn read_revision(target: &Target, number: u64) -> Result<Revision, BackupError> 
         return Err(BackupError::WrittenByNewerVersion { place: target.url_of("") });
     }
     json_file::parse(target, &name, &json)
-}
-
-/// Fails if Litestream has written to the target itself, or to a directory for each database.
-fn check_for_litestream(target: &Target) -> Result<(), BackupError> {
-    let mut names = target.storage.list("", "")?;
-    for directory in names.clone().iter().take(DIRECTORIES_SEARCHED) {
-        // Somebody else's directory, such as lost+found, need not be readable.
-        names.extend(target.storage.list(directory, "").unwrap_or_default());
-    }
-    // These are the names of the top directories in Litestream's layouts.
-    let version = names.iter().find_map(|name| match name.as_str() {
-        "generations" => Some("0.3"),
-        "ltx" | "0009" => Some("0.5"),
-        _ => None,
-    });
-    version.map_or(Ok(()), |version| {
-        Err(BackupError::Litestream { place: target.url_of(""), version })
-    })
-}
-
-/// The last object that a leader writes. It names the lines that the next leader may continue, so that a change of the
-/// leader costs no further full copy.
-///
-/// It is a promise that no file of this leader will ever arrive in these lines, so that each line has one writer at a
-/// time. Only the leader whose claim directly follows this one may rely on it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Handover {
-    pub claim: BackupClaim,
-    /// The position at which each line ends, by the line's directory.
-    pub lines: BTreeMap<String, Position>,
-    /// No file in these lines has a later time.
-    pub time_ms: i64,
-    /// Until when the cluster had the state of this leader's newest restore point. [`super::Head`] says that too, but
-    /// is written only every few minutes.
-    pub unchanged_until_ms: Option<i64>,
-}
-
-fn handover_path() -> String {
-    format!("{CATALOG_DIRECTORY}/handover")
-}
-
-impl Handover {
-    /// Returns `None` if the object is missing or damaged, or is that of another claim.
-    pub fn read(target: &Target, claim: BackupClaim) -> Result<Option<Self>, BackupError> {
-        let path = handover_path();
-        let json = target.read_all(&path, JSON_BYTES_MAX);
-        match json.and_then(|json| json_file::decode::<Self>(target, &path, &json)) {
-            Ok(handover) if handover.claim == claim => Ok(Some(handover)),
-            Err(error) if !error.is_damage() => Err(error),
-            _ => Ok(None),
-        }
-    }
-
-    pub fn put(&self, target: &Target) -> Result<(), BackupError> {
-        json_file::put(target, &handover_path(), self, self.time_ms)
-    }
 }

@@ -1,10 +1,13 @@
 //! The catalog's entries for *kept states*: the daily, weekly, monthly and named restore points.
 //!
-//! The continuous backup stores a database in *lines*, each a full copy with the later changes, and those expire after
-//! `backup.keep`. So the data of a kept state are copied out of the lines. The *catalog*, the backup's index, lists for
-//! each database a *chain* of such *copies*, one for each kept state in which the database differs from the state
-//! before. The first copy has all pages, and each later one those that have changed. When no state needs a copy any
-//! more, it is merged into the next one, so the backup stores no page that nobody can restore.
+//! The continuous backup expires after `backup.keep`, so the data of a kept state are copied out of it. The *catalog*,
+//! the backup's index, lists for each database a *chain* of such *copies*, one for each kept state in which the database
+//! differs from the state before.
+//!
+//! A copy normally has only the pages that have changed since the copy before. A *full copy* has all pages. The chain
+//! begins with one, and has another wherever the copy before is no usable base, for example because it is damaged or
+//! could not be made. When no state needs a copy any more, it is merged into the next one, so the backup stores no page
+//! that nobody can restore.
 //!
 //! ```text
 //! kept states:  Monday      Tuesday, Wednesday          Thursday
@@ -18,17 +21,17 @@ use serde::{Deserialize, Serialize};
 use super::lines::CATALOG_DIRECTORY;
 use litefs_py_base::Position;
 
-/// How far a kept state has been copied out of the lines.
+/// How far a kept state has been copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// Only the lines have it so far, and they do not expire meanwhile.
+    /// Only the continuous backup has it so far, and does not let it expire meanwhile.
     Pending,
     Copied,
     /// The restore point could not be read when it was to be copied, so this state cannot be restored.
     Lost,
 }
 
-/// A restore point that outlives the lines.
+/// A restore point that outlives the continuous backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptState {
     /// The time of the restore point.
@@ -58,10 +61,12 @@ pub struct KeptCopy {
     pub from_ms: i64,
     /// The time of the first kept state that it no longer serves, because the database has changed or is gone. It is
     /// `None` if there is no such state yet.
+    #[serde(rename = "until_ms")]
+    // RENAME until_ms -> superseded_at_ms
     pub until_ms: Option<i64>,
     /// The transaction id and the checksum of the database in this copy.
     pub position: Position,
-    /// This is `None` if the line was damaged when the copy was to be made.
+    /// This is `None` if the continuous backup was damaged when the copy was to be made.
     pub content: Option<CopyContent>,
 }
 
@@ -70,8 +75,12 @@ pub struct KeptCopy {
 #[expect(clippy::struct_excessive_bools, reason = "each is a field of the catalog")]
 pub struct CopyContent {
     /// The file name, without its extension, of the copy's page checksums and of its list of blocks. It never changes.
+    #[serde(rename = "id")]
+    // RENAME id -> sums_stem
     pub id: String,
-    /// The file name, without its extension, of the copy's pages. It equals `id` until a merge writes a new file.
+    /// The file name, without its extension, of the copy's pages. It equals `sums_stem` until a merge writes a new file.
+    #[serde(rename = "file")]
+    // RENAME file -> pages_stem
     pub file: String,
     /// Whether it has all pages, and not only those that differ from the copy before.
     #[serde(rename = "is_whole")]
@@ -136,7 +145,7 @@ pub fn find_unneeded(chain: &[KeptCopy], states: &[KeptState]) -> Option<usize> 
     (0..chain.len()).find(|index| {
         let is_needed = states.iter().any(|state| chain[*index].serves(state));
         // If the next copy has only differences, this one has to be merged into it first, which is impossible if the next
-        // one is damaged. A next copy without content has no pages that build on this one.
+        // one is damaged. A next copy without content does not build on this one, and is itself followed by a full copy.
         let next = chain.get(index + 1).and_then(|next| next.content.as_ref());
         let can_leave = next.is_none_or(|next| next.is_full_copy || !next.is_damaged);
         !is_needed && can_leave

@@ -5,6 +5,11 @@
 //! changes in fewer files. Beside the full copy are its *sums*, the checksum of each page in 8 bytes, from which a
 //! later leader can tell which of its own pages differ.
 //!
+//! A line begins with a newly uploaded full copy, or with a duplicate of the previous line's and the changes since.
+//!
+//! A leader that was lost may have uploads under way, which can arrive at any later time. To continue its line, the next
+//! leader first writes a *bridge*: one file that a restore takes in place of those late files ([`BRIDGE_LEVEL`]).
+//!
 //! This module has the names of lines and of their files, the sums, and the entries for lines in the *catalog*, the
 //! target's index.
 
@@ -31,8 +36,10 @@ pub struct LineInfo {
     /// Restores use this line from this time on, until the next one begins.
     pub began_ms: i64,
     /// The database's transaction at `began_ms`, which is the earliest that is restored from this line.
+    #[serde(rename = "first")]
+    // RENAME first -> first_txid
     pub first: Txid,
-    /// The transaction of the full copy. It is earlier than `first` if the copy was duplicated from the line before.
+    /// The transaction of the full copy. It is earlier than `first_txid` if the full copy is a duplicate.
     #[serde(rename = "whole")]
     pub full_copy_txid: Txid,
     /// When the full copy was made.
@@ -49,15 +56,15 @@ pub struct LineInfo {
     pub is_damaged: bool,
     /// When the database was deleted, or excluded from the backup.
     pub ended_ms: Option<i64>,
-    /// Whether this is a line of the tree, the database of ordinary files, in format 2, which keeps large files in
-    /// blocks.
+    /// Whether this is a line of the tree, the database of ordinary files, and the tree keeps large files in separate
+    /// blocks. Its first format did not.
     #[serde(rename = "has_blocks")]
     pub uses_blocks: bool,
     /// Whether some of those blocks could not be sent, because the cluster had lost them. Each leader tries them again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_blocks: bool,
-    /// Whether a leader has taken the line over from one that was lost, and has yet to store its bridge
-    /// ([`BRIDGE_LEVEL`]). A further leader does not continue such a line, because that bridge may still arrive.
+    /// Whether the line's last leader was lost, and the present leader has yet to store its bridge. A third leader does not
+    /// continue such a line, because that bridge may still arrive.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_bridge: bool,
 }
@@ -77,7 +84,8 @@ pub struct History {
     /// to be removed.
     #[serde(rename = "given_up_ms")]
     pub remove_before_ms: Option<i64>,
-    /// Its copies for the daily, weekly, monthly and named states, the oldest first.
+    /// Its data for the daily, weekly, monthly and named restore points, which are stored outside the lines. The oldest
+    /// comes first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub copies: Vec<KeptCopy>,
 }
@@ -109,25 +117,24 @@ impl History {
     }
 }
 
+/// The directory of the catalog, and of everything else that belongs to no single database.
 pub(super) const CATALOG_DIRECTORY: &str = ".catalog";
 
-/// The number of levels that get files at regular intervals.
+/// The number of regular levels, 0 to 3, which get files at intervals.
 pub const LEVELS: u8 = 4;
 
-/// The level above those. Its files are *bridges*, with which a new leader continues the line of a leader that was lost.
+/// The level of bridges, directly above the regular ones.
 ///
-/// A lost leader's last uploads may arrive at any later time, and would overlap those of its successor. A bridge has all
-/// changes since the full copy or the last bridge, up to a state that is at least as new as any that the lost leader has
-/// read. A restore takes the highest level first, and so skips the late files. Litestream does that too, with all levels
-/// from 8 down (`CalcRestorePlan` in its replica.go).
+/// A bridge has all changes since the full copy or the last bridge. It reaches at least as far as any upload of the lost
+/// leader can. A restore takes the highest level first, and so skips the late files. Litestream does that too, with all
+/// levels from 8 down (`CalcRestorePlan` in its replica.go).
 pub const BRIDGE_LEVEL: u8 = LEVELS;
 
-/// The level of full copies.
-const WHOLE: u8 = 9;
+const FULL_COPY_LEVEL: u8 = 9;
 
-/// Returns the name for a line that begins at this time. A random number gives each writer its own, so that two histories
-/// never meet in one directory.
-pub fn new_line_name(began_ms: i64) -> String {
+/// Returns a name for a line or a file that is made at this time. A random number gives each writer its own, so that two
+/// histories never meet in one directory.
+pub fn unique_name(began_ms: i64) -> String {
     let time = rfc3339(began_ms).replace(':', "-");
     format!("{time}-{:08x}", rand::random::<u32>())
 }
@@ -150,7 +157,7 @@ pub struct FileName {
 impl FileName {
     /// The name of a full copy as of the transaction `last`.
     pub fn full_copy(last: Txid) -> Self {
-        Self { last, first: Txid(1), level: WHOLE }
+        Self { last, first: Txid(1), level: FULL_COPY_LEVEL }
     }
 
     /// The name of a file with the changes after the transaction `after`, up to `last`.
@@ -252,7 +259,7 @@ mod tests {
 
     #[test]
     fn names_are_read_back() {
-        let line = new_line_name(1_795_953_600_123);
+        let line = unique_name(1_795_953_600_123);
         assert!(line.starts_with("2026-11-29T12-00-00.123Z-"), "{line}");
         assert_eq!(began_ms_of(&line), Some(1_795_953_600_123));
         assert_eq!(began_ms_of("lost+found"), None);

@@ -20,9 +20,13 @@
 
 mod blocks;
 mod catalog;
+mod handover;
+mod head;
 mod json_file;
 mod kept;
 mod lines;
+mod litestream;
+mod moment_search;
 mod moments;
 mod old_formats;
 
@@ -30,15 +34,17 @@ pub use blocks::{
     BlockManifest, block_name, check_stored_block, missing_block, put_block, read_block,
     remove_blocks, stored_blocks,
 };
-pub use catalog::{Catalog, DrillCursor, DrillResult, Handover};
+pub use catalog::{Catalog, DrillCursor, DrillResult};
+pub use handover::Handover;
+pub use head::{HEAD_PERIOD_MS, Head};
 pub use kept::{
     CopyContent, KeptCopy, KeptState, Stage, find_unneeded, kept_directory, mark_damaged,
 };
 pub use lines::{
     BRIDGE_LEVEL, FileName, History, LEVELS, LineInfo, began_ms_of, differing_pages, files_of,
-    header_of, new_line_name, position_after, put_sums, read_sums,
+    header_of, position_after, put_sums, read_sums, unique_name,
 };
+pub use moment_search::{MomentSearch, SkipReason};
 pub use moments::{
-    HEAD_PERIOD_MS, HOUR_MS, Head, Moment, MomentSearch, MomentWriter, Positions, SkipReason,
-    newest_moment, remove_moments, time_of,
+    HOUR_MS, Moment, MomentWriter, Positions, newest_moment_path, remove_moments, time_of,
 };

@@ -1,4 +1,4 @@
-//! Writes and finds *moments*, the restore points in a backup *target* (a bucket or a directory).
+//! Writes, reads and removes *moments*, the restore points in a backup *target* (a bucket or a directory).
 //!
 //! Each database is uploaded by itself. A moment lists the *positions* (transaction id and checksum) that all of them
 //! had at one entry of the Raft log. It is *partial* if the target lacks some of those states, and *complete*
@@ -17,7 +17,7 @@
 //!   log, and uploads it after the states that it refers to. Without this, the upload of the ordinary files could be
 //!   slower than that of a database, and a restored row would name a file that is missing.
 //! - **Moments form a chain.** Each names the moment before it, and says until when the cluster had that earlier state.
-//!   The [`Head`] says the same of the newest moment. A restore checks this ([`crate::restore::Candidate`]), and fails at
+//!   A separate object, the [head](super::Head), says the same of the newest moment. A restore checks this, and fails at
 //!   a hole. Without this, a lost object or an outage of the target would give an older state, and the restore would
 //!   report success.
 
@@ -35,15 +35,11 @@ use super::old_formats;
 use crate::error::BackupError;
 use crate::storage::Target;
 use litefs_py_base::{DatabaseName, Position, hex};
-use litefs_py_logic::cluster::BackupClaim;
 
 pub const HOUR_MS: i64 = 3_600_000;
 
 /// The suffix of the name of a partial moment.
-const PARTIAL: &str = "-partial";
-
-/// A search reads at most this many partial moments, and after that only complete ones.
-const PARTIAL_READ_MAX: usize = 30;
+pub(super) const PARTIAL: &str = "-partial";
 
 /// [`Moment::near_entry`] reads at most this many moments.
 const NEAR_MAX: usize = 6;
@@ -158,71 +154,11 @@ fn difference(
     differing.map(|name| (name.clone(), all.get(name).copied())).collect()
 }
 
-/// Why a search has skipped a moment.
-#[derive(Debug)]
-pub enum SkipReason {
-    /// The target lacks its states of these databases. The set is empty if the search has not read the moment.
-    Lacks(BTreeSet<DatabaseName>),
-    Damaged(String),
-}
-
-/// The result of a search for the last moment up to some time that lacks none of the needed databases.
-#[derive(Debug, Default)]
-pub struct MomentSearch {
-    pub moment: Option<Moment>,
-    /// The later moments up to that time, with their times. The newest comes first.
-    pub skipped: Vec<(i64, SkipReason)>,
-}
-
-impl MomentSearch {
-    /// Searches for a restore to `at_ms`, or to the newest state. It finds nothing for a time whose data may have
-    /// expired.
-    pub fn new(
-        target: &Target,
-        catalog: &Catalog,
-        at_ms: Option<i64>,
-        is_needed: &dyn Fn(&DatabaseName) -> bool,
-    ) -> Result<Self, BackupError> {
-        match at_ms.unwrap_or(i64::MAX) {
-            ms if ms < catalog.summary.horizon_ms => Ok(Self::default()),
-            ms => Self::until(target, catalog, ms, is_needed),
-        }
-    }
-
-    /// Searches backwards from `until_ms`, whether or not the data of that time have expired.
-    pub fn until(
-        target: &Target,
-        catalog: &Catalog,
-        until_ms: i64,
-        is_needed: &dyn Fn(&DatabaseName) -> bool,
-    ) -> Result<Self, BackupError> {
-        let mut skipped = Vec::new();
-        let Some(since_ms) = catalog.summary.moments_since_ms else { return Ok(Self::default()) };
-        let times = since_ms..=until_ms;
-        for hour in hours(target, &times)?.iter().rev() {
-            for (time_ms, path) in moments_of(target, hour, &times)?.into_iter().rev() {
-                // After a long run of partial moments, they are skipped by their names, without a download.
-                if path.ends_with(PARTIAL) && skipped.len() >= PARTIAL_READ_MAX {
-                    skipped.push((time_ms, SkipReason::Lacks(BTreeSet::new())));
-                    continue;
-                }
-                let why = match Moment::read(target, catalog, &path) {
-                    Ok(moment) if moment.missing.iter().any(is_needed) => {
-                        SkipReason::Lacks(moment.missing)
-                    }
-                    Ok(moment) => return Ok(Self { moment: Some(moment), skipped }),
-                    Err(error) if error.is_damage() => SkipReason::Damaged(error.to_string()),
-                    Err(error) => return Err(error),
-                };
-                skipped.push((time_ms, why));
-            }
-        }
-        Ok(Self { moment: None, skipped })
-    }
-}
-
 /// The directories of the hours that can have moments of these times, in order.
-fn hours(target: &Target, times: &RangeInclusive<i64>) -> Result<Vec<String>, BackupError> {
+pub(super) fn hours(
+    target: &Target,
+    times: &RangeInclusive<i64>,
+) -> Result<Vec<String>, BackupError> {
     let wanted = times.start() / HOUR_MS..=times.end() / HOUR_MS;
     let mut hours = target.storage.list(&hours_directory(), "")?;
     hours.retain(|hour| hour.parse().is_ok_and(|hour| wanted.contains(&hour)));
@@ -230,7 +166,7 @@ fn hours(target: &Target, times: &RangeInclusive<i64>) -> Result<Vec<String>, Ba
 }
 
 /// The times and paths of the moments in the directory of an hour, in order.
-fn moments_of(
+pub(super) fn moments_of(
     target: &Target,
     hour: &str,
     times: &RangeInclusive<i64>,
@@ -242,11 +178,11 @@ fn moments_of(
 }
 
 /// The path of the last moment in the target, whether it can be read or not.
-pub fn newest_moment(target: &Target) -> Result<Option<String>, BackupError> {
+pub fn newest_moment_path(target: &Target) -> Result<Option<String>, BackupError> {
     let times = 0..=i64::MAX;
     for hour in hours(target, &times)?.iter().rev() {
         let mut moments = moments_of(target, hour, &times)?;
-        // A partial moment can have a complete one of the same time.
+        // A moment with a slow upload is written twice, first as a partial one. The complete one counts as the later.
         moments.sort_by_key(|(time_ms, path)| (*time_ms, !path.ends_with(PARTIAL)));
         if let Some((_, path)) = moments.pop() {
             return Ok(Some(path));
@@ -258,7 +194,7 @@ pub fn newest_moment(target: &Target) -> Result<Option<String>, BackupError> {
 impl Moment {
     /// The newest moment, whether it is complete or not.
     pub fn newest(target: &Target, catalog: &Catalog) -> Result<Option<Self>, BackupError> {
-        newest_moment(target)?.map(|path| Self::read(target, catalog, &path)).transpose()
+        newest_moment_path(target)?.map(|path| Self::read(target, catalog, &path)).transpose()
     }
 
     /// The complete or partial moments that are nearest to the log entry `index`, the nearest first. Damaged ones are
@@ -311,14 +247,27 @@ impl Moment {
     }
 
     /// Downloads and checks a moment.
-    fn read(target: &Target, catalog: &Catalog, path: &str) -> Result<Self, BackupError> {
+    pub(super) fn read(
+        target: &Target,
+        catalog: &Catalog,
+        path: &str,
+    ) -> Result<Self, BackupError> {
         let json = target.read_all(path, JSON_BYTES_MAX)?;
-        let Some(stored) = old_formats::moment(target, path, &json)? else {
+        match old_formats::moment(target, path, &json)? {
+            Some(stored) => Self::from_old_format(target, catalog, path, stored),
             // This is the present format, whose checksum `decode` verifies.
-            return Self::from_stored(target, json_file::decode(target, path, &json)?);
-        };
-        // A moment of an old format has no checksum. So its time is compared with its name, and its databases have to
-        // be in the catalog, unless they may have expired from there.
+            None => Self::from_stored(target, json_file::decode(target, path, &json)?),
+        }
+    }
+
+    /// A moment of an old format has no checksum. So its time is compared with its name, and its databases have to be in
+    /// the catalog, unless they may have expired from there.
+    fn from_old_format(
+        target: &Target,
+        catalog: &Catalog,
+        path: &str,
+        stored: StoredMoment,
+    ) -> Result<Self, BackupError> {
         let moment = Self::from_stored(target, stored)?;
         if Some(moment.time_ms) != time_of(path) {
             return Err(target.damaged(path, "its time is not that of its name"));
@@ -389,38 +338,4 @@ pub fn remove_moments(target: &Target, horizon_ms: i64) -> Result<(), BackupErro
     hours.iter().try_for_each(|hour| {
         target.storage.remove_directory(&format!("{}/{hour}", hours_directory()))
     })
-}
-
-/// A leader writes the head when changes pause, when somebody waits for the backup, and at least this often.
-pub const HEAD_PERIOD_MS: i64 = 10 * 60_000;
-
-/// The object that names the newest moment. Nothing else would show that the last objects of a backup are missing, or
-/// that the leader has not reached the target for a while.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
-    /// Identifies the leader that has written it.
-    pub claim: BackupClaim,
-    /// The path of the moment.
-    pub moment: String,
-    /// The cluster still had that moment's state at this time.
-    pub time_ms: i64,
-}
-
-fn head_path() -> String {
-    format!("{CATALOG_DIRECTORY}/head")
-}
-
-impl Head {
-    /// Returns `None` if the target has no head.
-    pub fn read(target: &Target) -> Result<Option<Self>, BackupError> {
-        let path = head_path();
-        match target.read_all(&path, JSON_BYTES_MAX) {
-            Err(error) if error.is_damage() && !target.has(&path)? => Ok(None),
-            json => json_file::decode(target, &path, &json?).map(Some),
-        }
-    }
-
-    pub fn put(&self, target: &Target) -> Result<(), BackupError> {
-        json_file::put(target, &head_path(), self, self.time_ms)
-    }
 }

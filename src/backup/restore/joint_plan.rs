@@ -1,57 +1,30 @@
-//! Chooses the states that a restore by time takes, and makes sure that the cluster had no later ones at that time.
+//! Plans the restore of several databases as of one time.
 //!
 //! The backup *target* (a bucket or a directory) stores each database in *lines*, each a full copy with the later
-//! changes. Its *catalog* lists them. Lines from before the catalog's `horizon_ms` may have expired. A [`JointPlan`]
-//! takes the states from the first of these that exists:
+//! changes, and lists them in its *catalog*. A [`Plan`] names the files that give one state of one database. A
+//! [`JointPlan`] has a plan for each database, and takes the states from the first of these that exists ([`Basis`]):
 //!
 //! 1. A *moment*, a restore point with the positions of all databases at one entry of the Raft log. The databases then
 //!    fit together, so that no restored row names a missing file.
 //! 2. A *kept state*, a daily, weekly, monthly or named moment that was copied in order to outlive the lines.
 //! 3. The last upload of each database by itself.
 //!
-//! The result may be too old, for example after an outage of the target. So [`Candidate::check_freshness`] checks it
-//! against the *link* in the next moment, which says how long the cluster had the state before.
+//! That state may be older than the one that the cluster had at the requested time, for example after an outage of the
+//! target. The restore then fails, and the error names the time that can be restored.
 
 use std::collections::BTreeMap;
 
+use super::basis::{Basis, expired_error, is_before_horizon};
 use super::freshness::{Candidate, Freshness};
 use super::plan::{Plan, Wanted};
 use crate::error::{BackupError, Shortfall};
 use crate::layout::{Catalog, KeptState, Moment, MomentSearch, SkipReason};
 use crate::storage::Target;
 use litefs_py_base::DatabaseName;
-use litefs_py_base::date::utc;
 
-/// If no link tells how long a moment lasted, it counts as outdated when a line has a state that is this much later.
+/// Where the backup does not record how long a moment was current, the moment counts as outdated if a line has a state
+/// that is this much later.
 const LATER_STATE_MS: i64 = 60_000;
-
-/// What a restore to some time can be based on.
-enum Source<'a> {
-    /// The last moment up to that time that is intact and has the needed databases.
-    Moment(&'a Moment),
-    /// There is no such moment, but the cluster is known to have had this kept state at that time.
-    CoveringKeptState(&'a KeptState),
-    /// There are only the lines. The last kept state before that time, if any, may have ended earlier.
-    Lines { earlier_kept_state: Option<&'a KeptState> },
-}
-
-impl<'a> Source<'a> {
-    fn new(catalog: &'a Catalog, search: &'a MomentSearch, at_ms: Option<i64>) -> Self {
-        if let Some(moment) = &search.moment {
-            return Self::Moment(moment);
-        }
-        let Some(ms) = at_ms else { return Self::Lines { earlier_kept_state: None } };
-        match catalog.kept_before(ms) {
-            Some(state) if state.covers(ms) => Self::CoveringKeptState(state),
-            earlier_kept_state => Self::Lines { earlier_kept_state },
-        }
-    }
-}
-
-/// Whether the moments and lines of that time may have expired.
-fn is_before_horizon(catalog: &Catalog, at_ms: Option<i64>) -> bool {
-    at_ms.is_some_and(|ms| ms < catalog.summary.horizon_ms)
-}
 
 /// The plans for restoring several databases as of one time.
 #[derive(Debug, Clone)]
@@ -75,44 +48,55 @@ impl JointPlan {
         at_ms: Option<i64>,
         is_needed: &dyn Fn(&DatabaseName) -> bool,
     ) -> Result<Self, BackupError> {
-        let search = MomentSearch::new(target, catalog, at_ms, is_needed)?;
-        let joint = match Source::new(catalog, &search, at_ms) {
-            Source::Moment(moment) => {
+        let search = MomentSearch::for_restore(target, catalog, at_ms, is_needed)?;
+        let joint_plan = match Basis::new(catalog, &search, at_ms) {
+            Basis::Moment(moment) => {
                 cov_mark::hit!(restore_takes_one_moment);
                 Self::for_moment(target, catalog, moment, is_needed)?
             }
-            Source::CoveringKeptState(state) => {
+            // This state is known to be that of the requested time, so it needs no check.
+            Basis::CoveringKeptState(state) => {
                 return Self::for_kept_state(target, catalog, state, is_needed);
             }
-            Source::Lines { earlier_kept_state: Some(state) }
+            Basis::Lines { earlier_kept_state: Some(state) }
                 if is_before_horizon(catalog, at_ms) =>
             {
-                return Err(expired(state));
+                return Err(expired_error(state));
             }
-            Source::Lines { .. } => {
+            Basis::Lines { .. } => {
                 Self::without_moment(target, catalog, &search, at_ms, is_needed)?
             }
         };
-        // Check that the cluster had no later state at the requested time.
-        let positions = joint.plans.iter().map(|(name, plan)| (name.clone(), plan.position));
-        let time_ms = joint.time_ms;
-        let candidate = Candidate {
-            target,
-            catalog,
-            search: &search,
-            is_needed,
-            positions: positions.collect(),
-            time_ms,
-        };
-        let why = match candidate.check_freshness(at_ms)? {
-            Freshness::Current => None,
-            Freshness::Older(why) => Some(why),
-            Freshness::Unlinked => joint.find_later_state(target, catalog, at_ms)?,
-        };
-        why.map_or(Ok(joint), |why| Err(BackupError::Older { time_ms, why }))
+        joint_plan.check_is_current(target, catalog, &search, at_ms, is_needed)?;
+        Ok(joint_plan)
     }
 
-    /// The needed databases exactly as this moment has them.
+    /// Fails if the cluster had a later state at `at_ms` than this plan restores.
+    fn check_is_current(
+        &self,
+        target: &Target,
+        catalog: &Catalog,
+        search: &MomentSearch,
+        at_ms: Option<i64>,
+        is_needed: &dyn Fn(&DatabaseName) -> bool,
+    ) -> Result<(), BackupError> {
+        let positions =
+            self.plans.iter().map(|(name, plan)| (name.clone(), plan.position)).collect();
+        let time_ms = self.time_ms;
+        let candidate = Candidate { target, catalog, search, is_needed, positions, time_ms };
+        let shortfall = match candidate.check_freshness(at_ms)? {
+            Freshness::Current => None,
+            Freshness::Older(shortfall) => Some(shortfall),
+            // The backup does not record how long the state was current.
+            Freshness::Unlinked => self.find_later_state_in_lines(target, catalog, at_ms)?,
+        };
+        match shortfall {
+            Some(why) => Err(BackupError::Older { time_ms, why }),
+            None => Ok(()),
+        }
+    }
+
+    /// The needed databases exactly as this moment has them. Each plan gets the time of the moment.
     pub fn for_moment(
         target: &Target,
         catalog: &Catalog,
@@ -144,9 +128,7 @@ impl JointPlan {
         Ok(Self { plans, time_ms: state.time_ms, index: Some(state.index), exclude })
     }
 
-    /// Plans each database by itself, because the search has skipped all moments. Fails if the newest of those is
-    /// damaged. Also fails if it names a needed database whose first upload had not ended, which must not be restored as
-    /// an empty file.
+    /// Plans each database by itself, because `search` has found no usable moment.
     fn without_moment(
         target: &Target,
         catalog: &Catalog,
@@ -154,16 +136,24 @@ impl JointPlan {
         at_ms: Option<i64>,
         is_needed: &dyn Fn(&DatabaseName) -> bool,
     ) -> Result<Self, BackupError> {
-        at_ms.map_or(Ok(()), |ms| catalog.check_horizon(ms))?;
-        let joint = Self::one_by_one(target, catalog, at_ms, is_needed)?;
-        let is_absent = |name: &&DatabaseName| is_needed(name) && !joint.plans.contains_key(*name);
-        match search.skipped.first() {
-            Some((_, SkipReason::Damaged(why))) => Err(BackupError::NoMoment(why.clone())),
-            Some((_, SkipReason::Lacks(names))) => match names.iter().find(is_absent) {
-                Some(name) => Err(BackupError::NoBackup(name.clone())),
-                None => Ok(joint),
-            },
-            None => Ok(joint),
+        if let Some(at_ms) = at_ms {
+            catalog.check_horizon(at_ms)?;
+        }
+        let joint_plan = Self::one_by_one(target, catalog, at_ms, is_needed)?;
+        // The search may have met unusable moments. The newest of them says which databases the cluster had.
+        let newest_unusable = search.skipped.first().map(|(_, reason)| reason);
+        match newest_unusable {
+            Some(SkipReason::Damaged(why)) => Err(BackupError::NoMoment(why.clone())),
+            Some(SkipReason::Lacks(names)) => {
+                // A database whose first upload had not ended has no plan, and must not be restored as an empty file.
+                let has_no_plan =
+                    |name: &&DatabaseName| is_needed(name) && !joint_plan.plans.contains_key(*name);
+                match names.iter().find(has_no_plan) {
+                    Some(name) => Err(BackupError::NoBackup(name.clone())),
+                    None => Ok(joint_plan),
+                }
+            }
+            Some(SkipReason::PartialAndUnread) | None => Ok(joint_plan),
         }
     }
 
@@ -186,9 +176,8 @@ impl JointPlan {
         Ok(Self { plans, time_ms, index: None, exclude: Vec::new() })
     }
 
-    /// The fallback for a moment without a link: looks for a database whose lines have a much later state up to `at_ms`
-    /// than this plan has.
-    fn find_later_state(
+    /// Looks for a database whose lines have a much later state up to `at_ms` than this plan has.
+    fn find_later_state_in_lines(
         &self,
         target: &Target,
         catalog: &Catalog,
@@ -209,91 +198,4 @@ impl JointPlan {
         let later = separate.plans.into_iter().find(is_later);
         Ok(later.map(|(name, plan)| Shortfall::LaterAlone { name, time_ms: plan.time_ms }))
     }
-
-    /// Plans one database as it was at `at_ms`. That needs no moment, so more of its states can be restored. Fails as
-    /// [`JointPlan::new`] does.
-    pub fn for_database(
-        target: &Target,
-        catalog: &Catalog,
-        name: &DatabaseName,
-        at_ms: Option<i64>,
-    ) -> Result<Plan, BackupError> {
-        let is_needed = &|other: &DatabaseName| other == name;
-        let search = MomentSearch::new(target, catalog, at_ms, is_needed)?;
-        let from_lines = Plan::new(target, catalog, name, at_ms.map_or(Wanted::Newest, Wanted::At));
-        let has_no_line =
-            matches!(from_lines, Err(BackupError::NoBackup(_) | BackupError::TooEarly { .. }));
-        let from_kept_state = |state: &KeptState| {
-            Plan::for_kept_state(target, catalog, name, state)?
-                .ok_or_else(|| BackupError::NoBackup(name.clone()))
-        };
-        let plan = match Source::new(catalog, &search, at_ms) {
-            Source::Moment(moment) => {
-                reconcile_with_moment(target, catalog, name, from_lines, moment)?
-            }
-            Source::CoveringKeptState(state) => return from_kept_state(state),
-            // If the earlier kept state has the database, then it had a line, which has expired.
-            Source::Lines { earlier_kept_state: Some(state) } if has_no_line => {
-                from_kept_state(state)?;
-                return Err(expired(state));
-            }
-            // The moments of that time have expired, so there are no links to check.
-            Source::Lines { .. } if is_before_horizon(catalog, at_ms) => return from_lines,
-            Source::Lines { .. } => from_lines?,
-        };
-        // Check that the cluster had no later state. The plan is known to be current at its own time and at the
-        // moment's.
-        let time_ms =
-            search.moment.iter().map(|moment| moment.time_ms).fold(plan.time_ms, i64::max);
-        let positions = [(name.clone(), plan.position)].into();
-        match (Candidate { target, catalog, search: &search, is_needed, positions, time_ms })
-            .check_freshness(at_ms)?
-        {
-            Freshness::Older(why) => Err(BackupError::Older { time_ms, why }),
-            Freshness::Current | Freshness::Unlinked => Ok(plan),
-        }
-    }
-}
-
-/// Chooses between two answers for one database at a time: `from_lines`, which goes by the times of its files, and the
-/// position in the last `moment` before that time. The later one wins.
-///
-/// The moment can be the later one, because the file with its state may be dated a little after it. That file may also
-/// be gone, which is an error.
-fn reconcile_with_moment(
-    target: &Target,
-    catalog: &Catalog,
-    name: &DatabaseName,
-    from_lines: Result<Plan, BackupError>,
-    moment: &Moment,
-) -> Result<Plan, BackupError> {
-    let (rival_plan, position) = match (from_lines, moment.positions.get(name).copied()) {
-        // The moment is later than the last file, and no longer has the database.
-        (Ok(plan), None) if plan.time_ms < moment.time_ms => {
-            return Err(BackupError::Deleted { name: name.clone(), at: utc(moment.time_ms) });
-        }
-        // The moment is not earlier than the last file, and names another state.
-        (Ok(plan), Some(position))
-            if plan.time_ms <= moment.time_ms && plan.position != position =>
-        {
-            (Some(plan), position)
-        }
-        // No line had begun by that time, but the moment has the database.
-        (Err(BackupError::NoBackup(_) | BackupError::TooEarly { .. }), Some(position)) => {
-            (None, position)
-        }
-        // The moment adds nothing.
-        (from_lines, _) => return from_lines,
-    };
-    let from_moment = Plan::for_moment(target, catalog, name, position)?;
-    // Both plans have the time of their last file here, so this finds the state that was uploaded later.
-    match rival_plan {
-        Some(plan) if plan.time_ms > from_moment.time_ms => Ok(plan),
-        _ => Ok(Plan { time_ms: moment.time_ms, ..from_moment }),
-    }
-}
-
-/// The error for a time between two kept states, whose lines have expired.
-fn expired(state: &KeptState) -> BackupError {
-    BackupError::Older { time_ms: state.time_ms, why: Shortfall::Expired }
 }

@@ -1,20 +1,15 @@
-//! Finds the files in a backup *target* (a bucket or a directory) that give one state of one database.
+//! Plans the restore of one state of one database: finds its files in a backup *target* (a bucket or a directory).
 //!
-//! The target's index, the *catalog*, lists the database's *lines*. A line is a directory with a full copy, and LTX
-//! files with the later changes. A new one begins about once a day. The changes are in *levels*, where a file of a higher
-//! level covers a longer time. A [`Plan`] has the full copy, and then from each level the files that continue it, the
-//! highest level first. A missing file is an error, never an older state.
+//! The target stores a database in a series of generations, called *lines*, and lists them in its index, the *catalog*.
+//! A line is a directory with a full copy, and LTX files with the later changes. A new one begins about once a day.
 //!
-//! For example, transaction 100 may take the full copy at 40, then 41-90 from level 2, 91-98 from level 1, and 99-100
-//! from level 0.
-//!
-//! A state is identified by its *position*, which is its transaction id and checksum.
+//! [`Plan::new`] chooses the line that has the [`Wanted`] state, and [`files_to_apply`] the files within it. The header
+//! of the last file then gives the state's size, and its *position*, which is its transaction id and checksum.
 
+use super::chain::files_to_apply;
 use super::pages::PageReader;
 use crate::error::BackupError;
-use crate::layout::{
-    BRIDGE_LEVEL, Catalog, FileName, KeptState, LineInfo, files_of, header_of, position_after,
-};
+use crate::layout::{Catalog, LineInfo, header_of, position_after};
 use crate::storage::Target;
 use litefs_py_base::date::utc;
 use litefs_py_base::{Checksum, DatabaseName, Position, Txid};
@@ -96,8 +91,8 @@ impl Plan {
         Err(BackupError::NoPosition { name: database.clone(), nearest })
     }
 
-    /// Finds a state that a moment (a restore point) names. The moment was written after that state, so the target is
-    /// damaged if it lacks it.
+    /// Finds the position that a *moment* names, a restore point for all databases. A moment is written after the files
+    /// with its states, so the target is damaged if it lacks them.
     pub(crate) fn for_moment(
         target: &Target,
         catalog: &Catalog,
@@ -117,38 +112,6 @@ impl Plan {
             let why = format!("its state {position} is gone; an earlier time may be intact");
             target.damaged(database.as_str(), why)
         })
-    }
-
-    /// Finds a database in a daily, weekly, monthly or named restore point. Those are stored outside the lines, as a
-    /// series of full copies and differences. Returns `None` if the state does not have this database.
-    pub(crate) fn for_kept_state(
-        target: &Target,
-        catalog: &Catalog,
-        database: &DatabaseName,
-        state: &KeptState,
-    ) -> Result<Option<Self>, BackupError> {
-        let copies = catalog.copies(database);
-        let Some(last) = copies.iter().position(|copy| copy.serves(state)) else { return Ok(None) };
-        let Some(content) = &copies[last].content else {
-            let why = format!("its copy of {} could not be made", utc(state.time_ms));
-            return Err(target.damaged(database.as_str(), why));
-        };
-        // The state needs the last full copy up to its own, and the differences that follow that.
-        let mut files = Vec::new();
-        for part in copies[..=last].iter().filter_map(|copy| copy.content.as_ref()) {
-            if part.is_full_copy {
-                files.clear();
-            }
-            files.push(part.pages_path());
-        }
-        let (page_size, pages) = (content.page_size, content.pages);
-        Ok(Some(Self {
-            files,
-            position: copies[last].position,
-            time_ms: state.time_ms,
-            page_size,
-            pages,
-        }))
     }
 
     /// The size of the restored database.
@@ -205,95 +168,4 @@ fn check_size(target: &Target, path: &str) -> Result<(), BackupError> {
     let has_size = pages.next(&mut page)? == Some(1)
         && page.get(28..32) == Some(&pages.header.commit.to_be_bytes());
     if has_size { Ok(()) } else { pages.finish() }
-}
-
-/// The files of a line that lead to the wanted state, in the order in which they are applied. Fails with
-/// [`BackupError::Gap`] if they stop short of it because a file is missing.
-pub fn files_to_apply(
-    target: &Target,
-    directory: &str,
-    line: &LineInfo,
-    wanted: Wanted,
-) -> Result<Vec<FileName>, BackupError> {
-    let is_wanted = |file: &FileName| match wanted {
-        Wanted::Newest => Ok(true),
-        Wanted::Position(txid, _) => Ok(file.last <= txid),
-        Wanted::At(ms) => Ok(header_of(target, &file.path(target, directory))?.timestamp_ms <= ms),
-    };
-    let mut chain =
-        Chain { files: vec![FileName::full_copy(line.full_copy_txid)], end: line.full_copy_txid };
-    // The last transaction that the line is known to have, from the catalog or from any file.
-    let mut line_end = line.position.txid;
-    let mut next_file_connects = false;
-    for level in (0..=BRIDGE_LEVEL).rev() {
-        let files = files_of(target, directory, level, chain.end)?;
-        // A *bridge* is a new leader's first file, which replaces any late uploads of the last leader. It is uploaded
-        // before its file of level 0, so it does not prove that the lower levels reach as far.
-        if let Some(last_file) = files.last()
-            && level != BRIDGE_LEVEL
-        {
-            line_end = line_end.max(last_file.last);
-        }
-        let (early_enough, too_late) = files.split_at(partition_point(&files, is_wanted)?);
-        let last_file_start = chain.append(early_enough);
-        // Level 0 has every upload, so it has the file that comes after the wanted state. That file either follows the
-        // chain, or is a longer repetition of the chain's last file.
-        if level == 0
-            && let Some(next_file) = too_late.first()
-        {
-            next_file_connects = next_file.follows(chain.end) || next_file.follows(last_file_start);
-        }
-    }
-    // A chain may end before the line does only because the next file is too late, or because it has the exact
-    // transaction. Otherwise, a file is missing.
-    let is_exact = matches!(wanted, Wanted::Position(txid, _) if txid == chain.end);
-    if chain.end < line_end && !next_file_connects && !is_exact {
-        cov_mark::hit!(restore_finds_a_gap);
-        return Err(BackupError::Gap { place: target.url_of(directory), after: chain.end.0 });
-    }
-    Ok(chain.files)
-}
-
-/// A full copy, and files of which each continues the one before.
-struct Chain {
-    files: Vec<FileName>,
-    /// The last transaction of the last file.
-    end: Txid,
-}
-
-impl Chain {
-    /// Appends those files of one level that continue the chain. Returns where the chain ended before the last of them,
-    /// or its unchanged end if there is none.
-    fn append(&mut self, files: &[FileName]) -> Txid {
-        // An upload that seemed to fail may have arrived, and was repeated from the same transaction to a later one. So
-        // several files can begin alike, and the longest of them is taken.
-        let longest_files = files.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last);
-        let mut previous_end = self.end;
-        for file in longest_files {
-            if file.follows(self.end) {
-                self.files.push(*file);
-                previous_end = std::mem::replace(&mut self.end, file.last);
-            }
-        }
-        previous_end
-    }
-}
-
-/// How many of the first files are wanted, by a binary search that can fail. Times rise with transactions.
-fn partition_point(
-    files: &[FileName],
-    is_wanted: impl Fn(&FileName) -> Result<bool, BackupError>,
-) -> Result<usize, BackupError> {
-    let mut failure = None;
-    // After the first error, the search runs to its end without further requests, and its result is discarded.
-    let count = files.partition_point(|file| {
-        if failure.is_some() {
-            return false;
-        }
-        is_wanted(file).unwrap_or_else(|error| {
-            failure = Some(error);
-            false
-        })
-    });
-    failure.map_or(Ok(count), Err)
 }

@@ -220,7 +220,7 @@ mod tests {
         let top = tempfile::tempdir().unwrap();
         let url = format!("file://{}", top.path().display());
         let directory = Directory::from_url(&url).unwrap();
-        let line = format!("shop/a.db/{}", crate::layout::new_line_name(1_800_000_000_123));
+        let line = format!("shop/a.db/{}", crate::layout::unique_name(1_800_000_000_123));
         let name = format!("{line}/sums");
         let content: Vec<u8> = (0..PIECE_BYTES + 100).map(|at| (at % 251) as u8).collect();
         for name in [&name, "notes", ".catalog/1"] {

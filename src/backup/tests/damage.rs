@@ -152,11 +152,10 @@ fn each_object_is_damaged_removed_and_truncated_in_turn() {
                     error.is_damage() || matches!(error, BackupError::Older { .. })
                 };
                 let (target, catalog) = &backup;
-                let alone =
-                    JointPlan::for_database(target, catalog, &name("a"), *at_ms).and_then(|plan| {
-                        ScratchCopy::download(target, &plan, world.scratch.path())
-                            .map(|_| plan.position)
-                    });
+                let alone = Plan::at_time(target, catalog, &name("a"), *at_ms).and_then(|plan| {
+                    ScratchCopy::download(target, &plan, world.scratch.path())
+                        .map(|_| plan.position)
+                });
                 match alone {
                     Ok(position) => assert_eq!(position, positions[&name("a")], "{case}"),
                     Err(error) => assert!(is_refusal(&error), "{case}: {error}"),
@@ -199,10 +198,7 @@ fn older(world: &World, at_ms: i64) -> Option<(i64, Shortfall)> {
         error => panic!("{error}"),
     };
     let joint = JointPlan::new(&target, &catalog, Some(at_ms), &|_| true).err().map(of);
-    assert_eq!(
-        JointPlan::for_database(&target, &catalog, &name("shop"), Some(at_ms)).err().map(of),
-        joint
-    );
+    assert_eq!(Plan::at_time(&target, &catalog, &name("shop"), Some(at_ms)).err().map(of), joint);
     joint
 }
 
@@ -301,7 +297,7 @@ fn the_time_of_a_moment_restores_a_file_that_was_made_just_after_it() {
     let moment_ms = world.pass(5) - 5;
     back_up(&world, &mut leader);
     let (target, catalog) = world.backup();
-    let plan = JointPlan::for_database(&target, &catalog, &name("shop"), Some(moment_ms)).unwrap();
+    let plan = Plan::at_time(&target, &catalog, &name("shop"), Some(moment_ms)).unwrap();
     assert_eq!(plan.position, positions[&name("shop")]);
 }
 

@@ -19,7 +19,7 @@ use crate::layout::{Positions, stored_blocks};
 use crate::upload::job::UploadContext;
 use crate::upload::session::UploadSession;
 use crate::{
-    BackupError, Catalog, DrillFindings, DrillOptions, JointPlan, Shortfall, Target, drill,
+    BackupError, Catalog, DrillFindings, DrillOptions, JointPlan, Plan, Shortfall, Target, drill,
 };
 use litefs_py_base::date::{parse_utc, utc};
 use litefs_py_base::engine::Naming;
@@ -59,7 +59,7 @@ fn change_name(
         .session
         .as_mut()
         .unwrap()
-        .keep_or_forget(&naming("release".to_owned().try_into().unwrap()))
+        .name_or_forget_restore_point(&naming("release".to_owned().try_into().unwrap()))
 }
 
 fn stored_bytes(directory: &Path) -> u64 {
@@ -182,7 +182,7 @@ fn each_kept_state_is_restored_with_its_files_after_all_merges() {
 
     let between_ms = parse_utc("2026-12-15");
     let joint = JointPlan::new(&target, &catalog, between_ms, &|_| true).err();
-    for error in [joint, JointPlan::for_database(&target, &catalog, &name("a"), between_ms).err()] {
+    for error in [joint, Plan::at_time(&target, &catalog, &name("a"), between_ms).err()] {
         let Some(BackupError::Older { time_ms, why: Shortfall::Expired }) = error else {
             panic!("{error:?}")
         };

@@ -146,7 +146,7 @@ impl World {
         };
         if leader.session.is_none() {
             let mut session = UploadSession::begin(context, &mut leader.claim_state)?;
-            session.inherit_lines(Instant::now())?;
+            session.continue_from_last_leader(Instant::now())?;
             leader.session = Some(session);
         }
         Ok(())
@@ -162,7 +162,7 @@ impl World {
             let outcome = job.run(&session.context);
             session.finish(job, outcome);
         }
-        Ok(session.write_catalog_and_moments()?.0 == leader.node.index())
+        Ok(session.write_catalog_and_moments()?.complete_index == leader.node.index())
     }
 
     /// Goes on until the backup is complete, and restores every state that was promised and has not expired.

@@ -2,9 +2,10 @@
 //!
 //! The *tree*, the database with the cluster's ordinary files, only refers to the blocks. The backup has the tree in
 //! *lines*, each a full copy with the later changes, and in copies for the daily, weekly, monthly and named restore
-//! points (*kept states*). The backup's index, the *catalog*, lists both. Each block is stored only once, and each line
-//! or copy has a [`BlockManifest`] of the blocks that it may need. A line still grows, so its manifest stands for the
-//! listed ids and for all blocks that are created later, whose ids are higher.
+//! points (*kept states*). The backup's index, the *catalog*, lists both.
+//!
+//! Each block is stored only once, and each line or copy has a [`BlockManifest`] with the ids of the blocks that it may
+//! need. A line still grows, so its manifest also stands for all blocks that are created later, whose ids are higher.
 //!
 //! # Rules
 //!
@@ -72,15 +73,16 @@ pub fn send_blocks(context: &UploadContext, blocks: &[&Block]) -> Result<Skipped
     Ok(skipped.into_inner())
 }
 
-/// Sends the blocks of `list` that the target lacks, or whose stored copy is `damaged`.
+/// Sends those blocks of `list`, a listing of the tree, that the target lacks, or whose stored copy is `damaged`.
 pub fn send_missing(
     context: &UploadContext,
     list: &BlockList,
     damaged: &BTreeSet<BlockId>,
 ) -> Result<Skipped, BackupError> {
     let stored = stored_blocks(&context.target)?;
-    // A block gets its number when a file first uses it. Until then, it has 0, and the backup does not need it.
-    let used = list.blocks.iter().filter(|(number, _)| *number > 0).map(|(_, block)| block);
+    // Besides its id, a block gets a publication number when a file first uses it. Until then, the backup does not need it.
+    let used =
+        list.blocks.iter().filter(|(publication, _)| *publication > 0).map(|(_, block)| block);
     let is_needed = |block: &&Block| {
         damaged.contains(&block.id) || !stored.contains(&block_name(&context.target, block))
     };
@@ -95,7 +97,8 @@ pub fn begin_line(
     damaged: &BTreeSet<BlockId>,
 ) -> Result<Skipped, BackupError> {
     let skipped = send_missing(context, list, damaged)?;
-    // The manifest has all of the tree's blocks, also those that no file uses yet, and that were therefore not sent.
+    // The manifest has all of the tree's blocks, also those that no file uses yet, and that were therefore not sent. The
+    // list's `pin` holds their ids, and blocks that are created later get ids above `last_number`.
     let ids = list.pin.to_vec();
     BlockManifest { last_number: list.last_number, ids }.put(
         &context.target,
@@ -116,18 +119,18 @@ pub fn remove_unneeded(context: &UploadContext, claim: BackupClaim) -> Result<()
         return Ok(());
     }
     let catalog = Catalog::read(target)?;
-    // Blocks that are being uploaded right now are protected only by the manifest of the newest line, which covers all
-    // later blocks. So that line must exist, and must not be stale, which means left by another cluster.
+    // Blocks that are being uploaded right now are protected only by the manifest of the newest (live) line, which covers
+    // all later blocks. So that line must exist, have a manifest (`uses_blocks`), and not be left by another cluster.
     let has_own_line =
         catalog.live_line(&tree).is_some_and(|line| line.uses_blocks && !line.is_stale);
     if catalog.summary.claim != claim || !has_own_line {
         return Ok(());
     }
-    let lines = catalog.databases().get(&tree).into_iter().flat_map(|history| &history.lines);
-    let of_lines = lines.filter(|line| line.uses_blocks).map(BlockManifest::path);
-    let of_kept_states =
+    let lines = catalog.databases().get(&tree).into_iter().flat_map(|database| &database.lines);
+    let line_manifests = lines.filter(|line| line.uses_blocks).map(BlockManifest::path);
+    let kept_state_manifests =
         catalog.copies(&tree).iter().filter_map(|copy| copy.content.as_ref()?.blocks_path());
-    for path in of_lines.chain(of_kept_states) {
+    for path in line_manifests.chain(kept_state_manifests) {
         let manifest = BlockManifest::read(target, &path)?;
         removable.retain(|name| Block::id_in(name).is_some_and(|id| !manifest.may_need(id)));
     }

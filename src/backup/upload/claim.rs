@@ -1,15 +1,17 @@
 //! Makes a Raft leader the only writer of a backup *target* (a bucket or a directory), or finds that it must leave that
 //! alone.
 //!
-//! The target's *catalog* is its index, a series of numbered revisions. It lists the *lines* of each database, each a
-//! full copy with the later changes. To *claim* the catalog, a leader stores a new random token, a [`BackupClaim`], on
-//! a quorum, and writes it into the next revision. The next leader reads that token, and so learns whose backup it has
-//! found ([`Ownership`]).
+//! The target's *catalog* is its index, a series of numbered revisions. To *claim* the catalog, a leader stores a new
+//! random *token* ([`BackupClaim`]) on a quorum, and writes it into the next revision. Each new leader does that. From
+//! the token that it finds there, it learns whose backup this is ([`Ownership`]).
 //!
-//! A clone of the cluster knows the same tokens. So it can claim the catalog if it has all that the backup has. The
-//! original's leader then finds an unknown token in the middle of its term, but with the catalog's `lineage` unchanged,
-//! a random number that only a takeover replaces. It takes the catalog back, and the clone, which does not know the new
-//! token, is refused from then on.
+//! A *takeover* is a claim of a catalog that is not simply this cluster's. Every database is then backed up afresh, and
+//! the catalog gets a new random number, its `lineage`. That number exposes a clone of the cluster:
+//!
+//! 1. A clone is started from copies of the disks. It knows the catalog's token, and claims it like any next leader.
+//! 2. The original's leader finds an unknown token in the middle of its term. The lineage is unchanged, so this was no
+//!    takeover by an operator.
+//! 3. That leader answers with a takeover. The clone does not know the new token, and is refused from then on.
 //!
 //! # Rules
 //!
@@ -20,26 +22,18 @@
 //!   that is not ahead of it. Without this, a clone, or a cluster with a copied configuration, would let the real
 //!   backup expire.
 
-use std::collections::BTreeSet;
-
 use super::job::UploadContext;
+use super::predecessor::{Predecessor, close_open_lines};
 use crate::cluster::{Committed, SKEW_MAX_MS};
 use crate::error::BackupError;
-use crate::layout::{Catalog, DrillCursor, LineInfo, files_of, header_of, position_after};
-use crate::storage::Target;
-use litefs_py_base::DatabaseName;
+use crate::layout::{Catalog, DrillCursor, LineInfo};
 use litefs_py_base::date::utc;
 use litefs_py_logic::cluster::{BackupClaim, BackupClaims};
-use litefs_py_logic::ltx::Header;
-
-/// The fewest lines that one thread checks, and the most threads that run.
-const LINES_PER_THREAD_MIN: usize = 16;
-const THREADS_MAX: usize = 16;
 
 /// What a leader remembers between its attempts to claim a catalog.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ClaimState {
-    /// Whether an operator allows it to take the catalog from another cluster.
+    /// Whether an operator allows a takeover from another cluster (`litefs-py backup now --take-over`).
     pub may_take_over: bool,
     /// The `lineage` of the catalog that this leader had earlier in its term.
     pub lineage: Option<u64>,
@@ -51,28 +45,8 @@ pub struct ClaimState {
 /// A catalog that this leader has claimed.
 pub struct Claimed {
     pub catalog: Catalog,
-    /// The last leader, if that belongs to this cluster's history and has left lines that this one may continue.
+    /// The last leader, if that belongs to this cluster's history and has left uploads that this one may continue.
     pub predecessor: Option<Predecessor>,
-}
-
-/// The leader that had claimed the catalog before this one.
-pub struct Predecessor {
-    pub claim: BackupClaim,
-    /// The databases whose lines were still *open*, so that it may have been adding files to them. The lines that it had
-    /// not finished taking over from its own predecessor are left out.
-    pub open_lines: BTreeSet<DatabaseName>,
-}
-
-impl Predecessor {
-    /// The leader that has written this catalog. Returns `None` if it has left no line open.
-    fn from_catalog(catalog: &Catalog) -> Option<Self> {
-        if !catalog.live().any(|(_, line)| line.is_open) {
-            return None;
-        }
-        let open = catalog.live().filter(|(_, line)| line.is_open && !line.needs_bridge);
-        let open_lines = open.map(|(name, _)| name.clone()).collect();
-        Some(Self { claim: catalog.summary.claim, open_lines })
-    }
 }
 
 /// Whose backup a leader has found.
@@ -82,23 +56,28 @@ enum Ownership {
     Ours,
     /// That of the cluster from which this one was restored at this time. It is continued if the original is gone.
     Original { restored_ms: i64 },
-    /// A clone has claimed it during this leader's term. The leader takes it over.
+    /// A clone has claimed it during this leader's term. The claim is a takeover.
     ClaimedByClone,
-    /// It is new, or an operator has released it. The leader takes it over.
+    /// Nobody's: there is no catalog yet, an operator allows a takeover, or the token is from before
+    /// `litefs-py recover`, which gives up later transactions. The claim is a takeover.
     Free,
     /// Another cluster's. The leader leaves it alone.
     Foreign,
 }
 
 impl Ownership {
-    /// Judges an existing catalog by the tokens that a quorum knows.
-    fn new(catalog: &Catalog, known_tokens: &BackupClaims, claim_state: &ClaimState) -> Self {
+    /// Judges a catalog by `known_tokens`, which is what a quorum remembers about the tokens of this cluster.
+    fn new(
+        catalog: &Catalog,
+        is_new: bool,
+        known_tokens: &BackupClaims,
+        claim_state: &ClaimState,
+    ) -> Self {
         let token = catalog.summary.claim;
         let is_known = known_tokens.knows(token);
         if !is_known && claim_state.lineage == Some(catalog.summary.lineage) {
             Self::ClaimedByClone
-        } else if claim_state.may_take_over || known_tokens.is_abandoned(token) {
-            // A token is abandoned if it is from before `litefs-py recover`, which gives up later transactions.
+        } else if is_new || claim_state.may_take_over || known_tokens.is_abandoned(token) {
             Self::Free
         } else if !is_known {
             Self::Foreign
@@ -122,35 +101,28 @@ pub fn claim(
     };
     // A quorum confirms that this node still leads, and says which tokens this cluster knows.
     let known_tokens = cluster.confirm_and_read_claims()?;
-    let previous_token = catalog.summary.claim;
-    let ownership = match Ownership::new(&catalog, &known_tokens, claim_state) {
-        Ownership::ClaimedByClone => Ownership::ClaimedByClone,
-        _ if is_new => Ownership::Free,
-        Ownership::Foreign => {
-            let name = catalog.summary.cluster;
-            return Err(BackupError::OtherCluster { place: target.url_of(""), name });
-        }
-        ownership => ownership,
-    };
-    // This comes first, because it needs to see which lines are open.
+    let ownership = Ownership::new(&catalog, is_new, &known_tokens, claim_state);
+    if ownership == Ownership::Foreign {
+        let name = catalog.summary.cluster;
+        return Err(BackupError::OtherCluster { place: target.url_of(""), name });
+    }
+
+    // Note which uploads the last leader has left open, and then find out how far they really reach.
     let predecessor =
         if ownership == Ownership::Ours { Predecessor::from_catalog(&catalog) } else { None };
-
-    // Find out how far the backup really reaches, and check that this cluster's history continues it.
-    close_lines(target, &mut catalog)?;
+    close_open_lines(target, &mut catalog)?;
     let committed = cluster.committed();
-    if let Ownership::Original { restored_ms } = ownership {
-        check_original_is_gone(context, &catalog, restored_ms)?;
-    } else if ownership == Ownership::Ours
-        && (known_tokens.is_forked(previous_token) || is_ahead(&catalog, &committed))
-    {
-        // The fork is stored on a quorum, because `is_ahead` would miss it once this cluster has committed more.
-        cluster.store_claims(BackupClaims::from_fork(previous_token))?;
-        return Err(BackupError::Fork { place: target.url_of("") });
+    match ownership {
+        Ownership::Ours => check_no_fork(context, &catalog, &known_tokens, &committed)?,
+        Ownership::Original { restored_ms } => {
+            check_original_is_gone(context, &catalog, restored_ms)?;
+        }
+        // A takeover continues no history, and a foreign catalog was refused above.
+        Ownership::ClaimedByClone | Ownership::Free | Ownership::Foreign => {}
     }
     let now_ms = check_clock(context, &catalog)?;
 
-    // Prepare and write the next revision. `moments_since_ms` is the time from which the backup has restore points.
+    // Prepare and write the next revision. If the backup has had no restore points (moments) so far, they begin now.
     catalog.summary.moments_since_ms.get_or_insert(now_ms.max(catalog.summary.time_ms));
     catalog.summary.addresses = cluster.addresses();
     if matches!(ownership, Ownership::ClaimedByClone | Ownership::Free) {
@@ -167,8 +139,9 @@ pub fn claim(
     Ok(Claimed { catalog, predecessor })
 }
 
-/// After a takeover, the lines may hold another history. Marking them as stale gives each database a new line. The
-/// results of earlier test restores (drills) prove nothing any more.
+/// After a takeover, the backup may hold another history. So each database's *line*, its full copy with the later
+/// changes, is marked as stale, which makes the next upload begin a new one. The results of earlier test restores
+/// (drills) prove nothing any more.
 fn reset_after_takeover(catalog: &mut Catalog) {
     catalog.summary.lineage = rand::random();
     catalog.summary.drill = None;
@@ -212,15 +185,15 @@ pub fn check_clock(context: &UploadContext, catalog: &Catalog) -> Result<i64, Ba
 }
 
 /// For a cluster that was restored from this backup at `restored_ms`: fails if the original cluster has written to it
-/// since, or still listens. Call [`close_lines`] first, which brings the time of the last write up to date.
+/// since, or still listens. Call [`close_open_lines`] first, which brings `stored_ms`, the time of the last upload, up
+/// to date.
 fn check_original_is_gone(
     context: &UploadContext,
     catalog: &Catalog,
     restored_ms: i64,
 ) -> Result<(), BackupError> {
     let own = context.cluster.addresses();
-    // The catalog has the addresses of the original's members. Those that the restored cluster has taken over prove
-    // nothing.
+    // The catalog has the addresses of the original's members. Those that the restored cluster reuses prove nothing.
     let mut theirs = catalog.summary.addresses.iter().filter(|address| !own.contains(address));
     let why = if catalog.summary.stored_ms.is_some_and(|ms| ms > restored_ms) {
         "which has written to it since".to_owned()
@@ -230,6 +203,22 @@ fn check_original_is_gone(
         return Ok(());
     };
     Err(BackupError::OriginalStillRuns { place: context.target.url_of(""), why })
+}
+
+/// Fails if the backup has, or once had, transactions that this cluster lacks.
+fn check_no_fork(
+    context: &UploadContext,
+    catalog: &Catalog,
+    known_tokens: &BackupClaims,
+    committed: &Committed,
+) -> Result<(), BackupError> {
+    let token = catalog.summary.claim;
+    if known_tokens.is_forked(token) || is_ahead(catalog, committed) {
+        // The fork is stored on a quorum, because `is_ahead` would miss it once this cluster has committed more.
+        context.cluster.store_claims(BackupClaims::from_fork(token))?;
+        return Err(BackupError::Fork { place: context.target.url_of("") });
+    }
+    Ok(())
 }
 
 /// Whether the backup has something that this cluster has not committed.
@@ -244,63 +233,6 @@ fn is_ahead(catalog: &Catalog, committed: &Committed) -> bool {
                 && in_cluster.position != line.position
         })
     };
+    // `live` gives the newest line of each database that was not deleted.
     catalog.summary.index > committed.index || catalog.live().any(is_line_ahead)
-}
-
-/// Records in the catalog how far the last leader's open lines really reach, and closes them. That leader may have
-/// uploaded files after its last revision.
-fn close_lines(target: &Target, catalog: &mut Catalog) -> Result<(), BackupError> {
-    for (name, header) in read_last_headers(target, catalog)? {
-        catalog.change_line(&name, |line| {
-            line.is_open = false;
-            line.is_damaged |= header.is_err();
-        });
-        if let Ok(Some(header)) = header {
-            catalog.change_line(&name, |line| line.position = position_after(&header));
-            catalog.summary.time_ms = catalog.summary.time_ms.max(header.timestamp_ms);
-            catalog.summary.stored_ms = catalog.summary.stored_ms.max(Some(header.timestamp_ms));
-        }
-    }
-    Ok(())
-}
-
-/// A database with the result of [`last_header`] for its line.
-type LastHeader = (DatabaseName, Result<Option<Header>, BackupError>);
-
-/// Calls [`last_header`] for each open line. Damage concerns only one line, so it is returned with that line's database.
-/// Any other error fails the whole call.
-fn read_last_headers(target: &Target, catalog: &Catalog) -> Result<Vec<LastHeader>, BackupError> {
-    let open: Vec<_> = catalog.live().filter(|(_, line)| line.is_open).collect();
-    let read_headers = |lines: &[(&DatabaseName, &LineInfo)]| -> Result<Vec<_>, BackupError> {
-        let mut headers = Vec::new();
-        for (name, line) in lines {
-            match last_header(target, name, line) {
-                Err(error) if !error.is_damage() => return Err(error),
-                header => headers.push(((*name).clone(), header)),
-            }
-        }
-        Ok(headers)
-    };
-    // Each line takes requests to the target, so the lines are shared among threads.
-    let shares = open.chunks(open.len().div_ceil(THREADS_MAX).max(LINES_PER_THREAD_MIN));
-    let headers_by_share: Result<Vec<_>, _> = std::thread::scope(|scope| {
-        let threads: Vec<_> = shares.map(|lines| scope.spawn(|| read_headers(lines))).collect();
-        let joined = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
-        joined.map(|share| share.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
-    });
-    Ok(headers_by_share?.into_iter().flatten().collect())
-}
-
-/// The header of a line's last file, if the catalog does not know of that file.
-fn last_header(
-    target: &Target,
-    name: &DatabaseName,
-    line: &LineInfo,
-) -> Result<Option<Header>, BackupError> {
-    let directory = line.directory(name);
-    let target = &target.with_level_names_of(&directory)?;
-    // Level 0 has one file for each upload, so it reaches furthest.
-    let level = 0;
-    let last = files_of(target, &directory, level, line.position.txid)?.pop();
-    last.map(|file| header_of(target, &file.path(target, &directory))).transpose()
 }

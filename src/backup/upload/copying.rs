@@ -30,8 +30,8 @@ use crate::drill::DrillFindings;
 use crate::error::{BackupError, io_at};
 use crate::layout::{
     BlockManifest, Catalog, CopyContent, KeptCopy, MomentSearch, Stage, block_name,
-    differing_pages, find_unneeded, kept_directory, mark_damaged, new_line_name, put_sums,
-    read_sums, stored_blocks,
+    differing_pages, find_unneeded, kept_directory, mark_damaged, put_sums, read_sums,
+    stored_blocks, unique_name,
 };
 use crate::restore::{PageReader, Plan, ScratchCopy};
 use litefs_py_base::date::utc;
@@ -62,7 +62,8 @@ impl Copying {
             self.stages.insert(state.time_ms, stage);
         }
         for name in catalog.databases().keys() {
-            // A failed merge marks the next copy as damaged. `find_unneeded` then skips this copy, so the loop ends.
+            // A copy whose merge meets damage stays in the chain, and its successor is marked as damaged. `find_unneeded`
+            // never returns a copy that would have to be merged into a damaged one, so the loop ends.
             while let Some(index) = find_unneeded(self.chain(&catalog, name), states) {
                 let chain = self.chain_mut(&catalog, name);
                 if let Err(error) = drop_copy(context, chain, index) {
@@ -101,7 +102,8 @@ impl Copying {
         let target = &context.target;
         // The backup's record of the positions that all databases had in this state is called a moment.
         let needs_every_database = &|_: &DatabaseName| true;
-        let search = MomentSearch::until(target, catalog, time_ms, needs_every_database)?;
+        let search =
+            MomentSearch::ignoring_horizon(target, catalog, time_ms, needs_every_database)?;
         let Some(moment) = search.moment.filter(|moment| moment.time_ms == time_ms) else {
             let why = format!("the restore point of {} cannot be read", utc(time_ms));
             return self.note_damage(target.damaged("", why)).map(|()| Stage::Lost);
@@ -115,27 +117,39 @@ impl Copying {
             if is_up_to_date(last.as_ref(), position, time_ms) {
                 continue;
             }
-            // If the backup is too damaged for a copy, the chain gets an entry without content, which records the loss.
-            let mut copy = None;
-            if let Some(position) = position {
-                let content = match write_copy(context, catalog, name, position, last.as_ref()) {
-                    Ok(content) => Some(content),
-                    Err(error) => {
-                        self.note_damage(error)?;
-                        self.findings.damaged.push(name.clone());
-                        None
-                    }
-                };
-                copy = Some(KeptCopy { from_ms: time_ms, until_ms: None, position, content });
-            }
+            let new_copy = match position {
+                Some(position) => {
+                    let written = write_copy(context, catalog, name, position, last.as_ref());
+                    let content = self.content_unless_damaged(name, written)?;
+                    Some(KeptCopy { from_ms: time_ms, until_ms: None, position, content })
+                }
+                None => None,
+            };
             // The copy before serves no state from this time on.
             let chain = self.chain_mut(catalog, name);
             if let Some(last) = chain.last_mut() {
                 last.until_ms.get_or_insert(time_ms);
             }
-            chain.extend(copy);
+            chain.extend(new_copy);
         }
         Ok(Stage::Copied)
+    }
+
+    /// Returns `None` if the backup was too damaged for a copy. The chain then gets an entry without content, which
+    /// records the loss.
+    fn content_unless_damaged(
+        &mut self,
+        name: &DatabaseName,
+        written: Result<CopyContent, BackupError>,
+    ) -> Result<Option<CopyContent>, BackupError> {
+        match written {
+            Ok(content) => Ok(Some(content)),
+            Err(error) => {
+                self.note_damage(error)?;
+                self.findings.damaged.push(name.clone());
+                Ok(None)
+            }
+        }
     }
 }
 
@@ -180,13 +194,12 @@ fn write_copy(
         last_sums = read_sums(target, &content.sums_path(), content.pages, last.position.checksum)?;
     }
     let time_ms = context.cluster.now_ms();
-    // The files get a unique name of the time and a random number.
-    let id = new_line_name(time_ms);
-    let is_whole = last_sums.is_none();
+    // The copy's files get the same unique name, with different extensions. A later merge replaces only that of the pages.
+    let stem = unique_name(time_ms);
     let content = CopyContent {
-        file: id.clone(),
-        id,
-        is_full_copy: is_whole,
+        file: stem.clone(),
+        id: stem,
+        is_full_copy: last_sums.is_none(),
         page_size,
         pages,
         uses_blocks: name.is_tree(),
@@ -228,9 +241,7 @@ fn write_block_manifest(
     // A block that no node could provide never reached the target. The cluster reports that loss itself.
     let used = used.iter().filter(|(_, block)| stored.contains(&block_name(target, block)));
     let ids: BTreeSet<_> = used.map(|(_, block)| block.id).collect();
-    // A manifest can also protect all ids above `last_number`. A copy never gains blocks, so the maximum turns that off.
-    BlockManifest { last_number: i64::MAX, ids: ids.into_iter().collect() }
-        .put(target, path, time_ms)
+    BlockManifest::exactly(ids.into_iter().collect()).put(target, path, time_ms)
 }
 
 /// The checksum of each page of a restored database.
@@ -297,7 +308,7 @@ fn merge(
     let target = &context.target;
     let time_ms = context.cluster.now_ms();
     let content = CopyContent {
-        file: new_line_name(time_ms),
+        file: unique_name(time_ms),
         is_full_copy: older.is_full_copy,
         ..newer.clone()
     };

@@ -1,24 +1,16 @@
-//! Reads what the backup *target* (a bucket or a directory) already has of a database, so that a leader has to upload
-//! only the pages that differ.
+//! Lets a new *line* of the backup reuse the full copy of the line before, so that a leader has to upload only the
+//! pages that differ.
 //!
-//! A *line* is a directory with a full copy of the database, a file `sums` with the checksum of each page of that copy,
-//! and LTX files with the later changes. A new line can reuse the full copy ([`StoredFullCopy`]). A new leader can
-//! continue the whole line, for which it computes the checksums at its end ([`LineEnd`]).
+//! A line is a directory in the backup *target* with a full copy of a database, a file `sums` with the checksum of each
+//! page of that copy, and LTX files with the later changes.
 
-use super::levels::Level;
 use crate::cluster::DatabaseVersion;
 use crate::error::BackupError;
-use crate::layout::{
-    BRIDGE_LEVEL, FileName, LineInfo, differing_pages, header_of, position_after, read_sums,
-};
-use crate::restore::{PageReader, Wanted, files_to_apply};
+use crate::layout::{FileName, LineInfo, differing_pages, header_of, position_after, read_sums};
 use crate::storage::Target;
-use litefs_py_base::{Checksum, DatabaseName};
-use litefs_py_logic::ltx::{Header, page_checksum};
+use litefs_py_base::DatabaseName;
+use litefs_py_logic::ltx::Header;
 use litefs_py_store::PageSet;
-
-/// To continue a line, a leader downloads at most the size of the database, or this many bytes if that is more.
-const RESUMING_BYTES_MIN: u64 = 16 << 20;
 
 /// The full copy of an earlier line, which a new line can reuse.
 ///
@@ -76,80 +68,5 @@ impl StoredFullCopy {
             &file.path(target, directory),
             time_ms,
         )
-    }
-}
-
-/// The state at which a line ends, as its files say.
-pub struct LineEnd {
-    pub version: DatabaseVersion,
-    /// The checksum of each page.
-    pub sums: Vec<u64>,
-    /// What the next file of each level would need. The last level is [`BRIDGE_LEVEL`], for a new leader's first file.
-    pub levels: Vec<Level>,
-    /// The time of the last file.
-    pub time_ms: i64,
-}
-
-impl LineEnd {
-    /// Reconstructs the checksums and the levels at the end of a line, by reading the changes since its full copy.
-    /// Returns `None` if they are too large to download, or do not add up to the last file's checksum.
-    pub fn read(
-        target: &Target,
-        database: &DatabaseName,
-        info: &LineInfo,
-    ) -> Result<Option<Self>, BackupError> {
-        let Some(StoredFullCopy { mut header, mut sums, .. }) =
-            StoredFullCopy::read(target, database, info)?
-        else {
-            return Ok(None);
-        };
-        let directory = info.directory(database);
-        let mut levels = vec![
-            Level::new(info.full_copy_txid, header.timestamp_ms);
-            usize::from(BRIDGE_LEVEL) + 1
-        ];
-        let mut bytes_left =
-            (u64::from(header.commit) * u64::from(header.page_size)).max(RESUMING_BYTES_MIN);
-        let mut page = Vec::new();
-        // The first file is the full copy, whose checksums are known already.
-        for file in &files_to_apply(target, &directory, info, Wanted::Newest)?[1..] {
-            let mut pages = PageReader::open(target, &file.path(target, &directory))?;
-            header = pages.header;
-            let mut changed = PageSet::default();
-            let mut file_sums = Vec::new();
-            while let Some(pgno) = pages.next(&mut page)? {
-                let Some(left) = bytes_left.checked_sub(page.len() as u64) else { return Ok(None) };
-                bytes_left = left;
-                changed.insert(pgno);
-                file_sums.push((pgno, page_checksum(pgno, &page).0));
-            }
-            // The size in the header is trusted only now that the file's checksum has been verified.
-            sums.resize(header.commit as usize, 0);
-            for (pgno, sum) in file_sums {
-                sums[pgno as usize - 1] = sum;
-            }
-            // This file's level and the lower ones are up to date with it. The higher ones have yet to get its pages.
-            let (covered, above) = levels.split_at_mut(usize::from(file.level) + 1);
-            covered.fill(Level::new(file.last, header.timestamp_ms));
-            for level in above {
-                level.changed.add(&changed);
-                level.replaced_files += 1;
-            }
-        }
-        // A database's checksum is the XOR of those of its pages.
-        let total = sums.iter().fold(Checksum(0), |total, sum| total.toggle(Checksum(*sum)));
-        let position = position_after(&header);
-        // A line that needs a bridge may have received late files, of which the catalog does not know.
-        let is_expected = position == info.position || info.needs_bridge;
-        if !is_expected || total != position.checksum {
-            return Ok(None);
-        }
-        let version = DatabaseVersion {
-            incarnation: info.incarnation,
-            position,
-            page_size: header.page_size,
-            pages: header.commit,
-        };
-        Ok(Some(Self { version, sums, levels, time_ms: header.timestamp_ms }))
     }
 }

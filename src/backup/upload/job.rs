@@ -1,8 +1,8 @@
 //! The slow parts of the backup, which the leader runs concurrently on threads of their own.
 //!
 //! The *target*, a bucket or a directory, stores each database in *lines*. A line is a directory with one full copy,
-//! and LTX files with the later changes. Most jobs upload a database's changes to its newest line. The others remove
-//! what has expired, or copy the restore points that are kept for longer.
+//! and LTX files with the later changes. It also has restore points, called *moments*. The daily, weekly, monthly and
+//! named moments are copied so that they outlive the lines, and are then called *kept states*.
 //!
 //! The [session](super::session) creates a [`Job`], a thread calls [`Job::run`], and the job goes back to the session
 //! with its results in its fields. Only the session enters those into the *catalog*, the index of the backup.
@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use super::blocks::remove_unneeded;
 use super::copying::{Copying, sweep};
-use super::line::{Extension, LineWriter};
+use super::line::{ExtendOutcome, LineWriter};
 use crate::cluster::{Cluster, DatabaseVersion, Pause};
 use crate::error::BackupError;
 use crate::layout::{LineInfo, began_ms_of, remove_moments};
@@ -22,25 +22,25 @@ use litefs_py_base::DatabaseName;
 use litefs_py_blocks::BlockId;
 use litefs_py_logic::cluster::BackupClaim;
 
-/// One piece of work for one thread. A `claim` is the token of the job's leader. The job compares it with the catalog's
-/// before it removes files that a later leader might need.
+/// One piece of work for one thread. A `claim` is the token of the job's leader. Blocks (the pieces of large files) and
+/// the files of kept states are removed only if the catalog still has that token, because a later leader may need them.
 pub enum Job {
     Upload(Box<Upload>),
     /// Removes the lines that began before a time, including those that never came into the catalog. The blocks of large
     /// files that only those lines needed go with them.
-    Removal {
+    RemoveLines {
         database: DatabaseName,
         before_ms: i64,
         claim: BackupClaim,
     },
-    /// Removes the restore points (*moments*) from before a time.
-    MomentRemoval {
+    /// Removes the moments from before a time.
+    RemoveMoments {
         horizon_ms: i64,
     },
-    /// Writes and merges the copies of the daily, weekly, monthly and named states.
-    Copying(Box<Copying>),
-    /// Removes the files of the copies that `Copying` has dropped from the catalog.
-    Sweep {
+    /// Writes and merges the files of the kept states.
+    CopyKeptStates(Box<Copying>),
+    /// Removes the files that `CopyKeptStates` has dropped from the catalog.
+    SweepKeptFiles {
         claim: BackupClaim,
     },
 }
@@ -55,9 +55,9 @@ pub struct Upload {
     pub writer: Option<LineWriter>,
     /// The database's newest line in the catalog, if a new line may reuse its full copy.
     pub previous_line: Option<LineInfo>,
-    /// Whether this leader has taken `previous_line` over from the last one, and has not tried to continue it yet. The
-    /// job clears this when it has tried.
-    pub is_inherited: bool,
+    /// Whether `previous_line` was left by the last leader, and this one has yet to make a writer for it. The job clears
+    /// this when it has tried.
+    pub must_resume: bool,
     /// The latest time in the catalog. New files get a later one.
     pub latest_catalog_ms: i64,
     /// The blocks (pieces of large files) that are damaged in the target, and have to be sent again.
@@ -73,19 +73,19 @@ pub struct Upload {
 }
 
 impl Job {
-    /// Whether the leader waits for this job before it completes a round of uploads. It does not wait for the jobs on
-    /// long-term restore points, which can take hours.
+    /// Whether the leader waits for this job before it completes a *round*, the uploads that it starts about every
+    /// second. It does not wait for the jobs on kept states, which can take hours.
     pub fn belongs_to_round(&self) -> bool {
-        !matches!(self, Self::Copying(_) | Self::Sweep { .. })
+        !matches!(self, Self::CopyKeptStates(_) | Self::SweepKeptFiles { .. })
     }
 
     pub fn run(&mut self, context: &UploadContext) -> Result<(), BackupError> {
         match self {
             Self::Upload(upload) => upload.run(context),
-            Self::Copying(copying) => copying.run(context),
-            Self::Sweep { claim } => sweep(context, *claim),
-            Self::MomentRemoval { horizon_ms } => remove_moments(&context.target, *horizon_ms),
-            Self::Removal { database, before_ms, claim } => {
+            Self::CopyKeptStates(copying) => copying.run(context),
+            Self::SweepKeptFiles { claim } => sweep(context, *claim),
+            Self::RemoveMoments { horizon_ms } => remove_moments(&context.target, *horizon_ms),
+            Self::RemoveLines { database, before_ms, claim } => {
                 let storage = &context.target.storage;
                 let lines = storage.list(database.as_str(), "")?;
                 // However late this runs, it removes no line of a later leader, because those have later times.
@@ -108,8 +108,32 @@ impl Upload {
             // wait for those.
             pause = None;
         }
+        self.resume_inherited_line(context)?;
+        // A new leader's first file in an inherited line, the *bridge*, can be sent only once: after a failure it may
+        // still arrive, and a second one would overlap it. So that line is given up.
+        if self.writer.as_ref().is_some_and(LineWriter::has_unconfirmed_bridge) {
+            self.writer = None;
+        }
+        if let Some(writer) = &mut self.writer
+            && writer.extend(context, pause)? == ExtendOutcome::Done
+        {
+            if self.block_retry.is_some() {
+                writer.retry_skipped_blocks(context)?;
+            }
+            if !writer.stored.covers(&self.wanted) {
+                // This node's files do not have the wanted state yet, so the session tries again.
+                return Err(BackupError::Busy(self.database.clone()));
+            }
+            return Ok(());
+        }
+        // There is no line to extend, or the database no longer fits its line.
+        self.begin_line(context)
+    }
+
+    /// Makes the writer for a line of the last leader, if the database has such a line and can continue it.
+    fn resume_inherited_line(&mut self, context: &UploadContext) -> Result<(), BackupError> {
         if let Some(previous_line) = &self.previous_line
-            && self.is_inherited
+            && self.must_resume
         {
             self.writer = LineWriter::resume(
                 context,
@@ -119,23 +143,11 @@ impl Upload {
                 self.latest_catalog_ms,
             )?;
         }
-        self.is_inherited = false;
-        // A *bridge* is a new leader's first file in an inherited line. One whose upload has failed may still arrive, and
-        // a second one would overlap it. So that line is given up.
-        self.writer.take_if(|writer| writer.needs_bridge() && writer.has_unconfirmed_file);
-        if let Some(writer) = &mut self.writer
-            && writer.extend(context, pause)? == Extension::Done
-        {
-            if self.block_retry.is_some() {
-                writer.retry_skipped(context)?;
-            }
-            if !writer.stored.covers(&self.wanted) {
-                // This node's files do not have the wanted state yet, so the session tries again.
-                return Err(BackupError::Busy(self.database.clone()));
-            }
-            return Ok(());
-        }
-        // There is no line to extend, or the database no longer fits its line.
+        self.must_resume = false;
+        Ok(())
+    }
+
+    fn begin_line(&mut self, context: &UploadContext) -> Result<(), BackupError> {
         self.writer = None;
         let (writer, info) = LineWriter::begin(
             context,

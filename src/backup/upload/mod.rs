@@ -15,12 +15,14 @@ mod levels;
 mod line;
 mod local_file;
 mod pending_moments;
+mod predecessor;
 mod probe;
 mod removals;
 mod retention;
 pub mod session;
 mod uploader;
 mod worker;
+mod written_moments;
 
 pub use probe::check_target;
 pub use uploader::{HANDOVER_TIMEOUT, UploadProgress, Uploader};

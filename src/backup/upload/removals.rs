@@ -61,11 +61,11 @@ impl Removals {
             && let Some(ExpiredLines { database, before_ms }) = self.lines.pop()
         {
             self.lines_due_ms = None;
-            return Some(Job::Removal { database, before_ms, claim });
+            return Some(Job::RemoveLines { database, before_ms, claim });
         }
         let horizon_ms = self.due_moment_cutoff_ms.take()?;
         self.last_moment_cutoff_ms = horizon_ms;
-        Some(Job::MomentRemoval { horizon_ms })
+        Some(Job::RemoveMoments { horizon_ms })
     }
 
     /// Records the end of the job that removes the lines of `database` from before `before_ms`.

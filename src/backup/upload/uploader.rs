@@ -56,7 +56,7 @@ pub struct UploadProgress {
 
 /// A message to the thread.
 pub enum Event {
-    /// A job has ended with this outcome. The claim identifies the session that has started the job.
+    /// A job has ended with this outcome. The claim is the token under which this leader has started the job.
     Finished(BackupClaim, Job, Result<(), BackupError>),
     /// The settings have changed.
     Settings(BackupSettings),
@@ -121,6 +121,7 @@ impl Uploader {
 
     /// Gives the next restore point that has all databases a name, or forgets a name. Dropping the returned receiver
     /// cancels the request.
+    // RENAME keep_or_forget -> name_or_forget_restore_point
     pub fn keep_or_forget(&self, naming: Naming) -> oneshot::Receiver<Result<(), BackupError>> {
         let (answer, answered) = oneshot::channel();
         self.send(Event::Naming(naming, answer));

@@ -6,48 +6,46 @@
 //! it begins a new one. Ordinary files are stored in a database too, the *tree*, and the content of large files in
 //! separate *blocks*.
 //!
-//! A leader first makes itself the catalog's only writer ([`UploadSession::begin`]). It then runs a *round* about every
-//! second. The session makes the decisions, and the caller has the timer and the threads:
+//! A leader first *claims* the catalog, which makes it the only writer ([`UploadSession::begin`]). It then runs a
+//! *round* about every second. The session makes the decisions, and the caller has the timer and the threads:
 //!
-//! 1. [`UploadSession::plan`] finds the databases that the target lacks, and drops old lines from the catalog.
+//! 1. [`UploadSession::plan`] finds the databases that the target lacks ([`uploads`]), and drops old lines from the
+//!    catalog ([`line_expiry`]).
 //! 2. [`UploadSession::take_moment`] notes the positions of all databases as a restore point, called a *moment*.
 //! 3. The caller runs the jobs from [`UploadSession::next_job`], and returns each to [`UploadSession::finish`]. A long
 //!    job runs through many rounds, and keeps no other database waiting.
-//! 4. [`UploadSession::write_catalog_and_moments`] makes the data that have arrived visible to restores.
+//! 4. [`UploadSession::write_catalog_and_moments`] makes the data that have arrived visible to restores
+//!    ([`catalog_writes`]).
 //!
-//! [`uploads`] tracks the state of each database's upload, and [`catalog_writes`] has the last step.
-//!
-//! # The life of a line
-//!
-//! 1. It is *open* while a leader may add files to it. The next leader continues the open lines
-//!    ([`succession`]).
-//! 2. It is *closed* when its full copy is a day old, or when a test restore (a *drill*) has found it damaged. The
-//!    database's next upload then begins a new line. The newest line, open or closed, is the *live* one, unless the
-//!    database was deleted.
-//! 3. It *expires* when no restore within `backup.keep` needs it. The catalog drops it, and a job removes its files.
+//! Lines and moments expire after `backup.keep`. The daily, weekly, monthly and named moments are copied so that they
+//! last longer, and are then called *kept states*.
 //!
 //! # Rules
 //!
-//! - **The catalog lists only complete lines.** It lists a line only when its first state is complete. Files are
-//!   uploaded in order, and a missing one is an error. Without this, a leader could die between two files, and leave a
-//!   newest line that cannot be restored, so that the newest state is a day old.
-//! - **The catalog drops a line before its files are removed.** Lines are only ever removed as a whole. Without this, a
-//!   delayed removal could delete a part of the next leader's line.
+//! - **The catalog lists only complete lines.** A line can begin with several files, such as a reused full copy and the
+//!   changes since. The catalog lists it only when all have arrived. Without this, a leader could die between two of
+//!   them. The newest line could not be restored, and a user would have to go back to a state that may be a day old.
 
+mod block_retries;
 mod catalog_writes;
+mod damage;
+mod line_expiry;
+mod pending;
 mod succession;
 mod uploads;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::mem::{Discriminant, discriminant};
 use std::time::{Duration, Instant};
 
-use self::uploads::{BlockRetries, Pending};
-use super::claim::{ClaimState, Claimed, Predecessor, check_clock, claim};
-use super::copying::Copying;
+use self::block_retries::BlockRetries;
+pub use self::catalog_writes::Coverage;
+use self::pending::PendingDatabases;
+use super::claim::{ClaimState, Claimed, check_clock, claim};
 use super::job::{Job, UploadContext};
 use super::line::LineWriter;
 use super::pending_moments::PendingMoments;
+use super::predecessor::Predecessor;
 use super::removals::Removals;
 use super::retention::Retention;
 use crate::cluster::{Committed, Pause};
@@ -75,31 +73,31 @@ pub struct UploadSession {
 
     /// The states that the target should have: the cluster's committed ones, as [`Self::find_pending`] last read them.
     wanted: Committed,
-    /// When `wanted` was read.
-    wanted_at: Instant,
+    /// When `wanted` was read. It identifies the latest round.
+    round_began: Instant,
     /// The databases of which the target lacks the wanted state.
-    pending: BTreeMap<DatabaseName, Pending>,
-    /// The pending databases whose upload can begin, in order.
-    queue: VecDeque<DatabaseName>,
+    pending: PendingDatabases,
     /// The upload state of each line that this leader extends. A running upload takes its writer out of this map, and
     /// returns it at its end.
     writers: BTreeMap<DatabaseName, LineWriter>,
-    /// The last leader, until this one has taken over its lines.
+    /// The last leader, until [`succession`] has decided which of its lines this one continues.
     predecessor: Option<Predecessor>,
-    /// The databases whose lines this leader has taken over from the last one, and for which it has no writer yet.
+    /// The databases whose lines this leader continues from the last one, and for which it has no writer yet.
     inherited: BTreeSet<DatabaseName>,
-    /// The blocks that a drill could not read. The next line of the tree sends them again.
+    /// The blocks that a test restore could not read. The next line of the tree sends them again.
     damaged_blocks: BTreeSet<BlockId>,
+    /// Schedules the retries of blocks that no node could provide.
     block_retries: BlockRetries,
 
     /// The moments that wait for their uploads.
     moments: PendingMoments,
     /// The entry of the log at which the last moment was taken.
-    moment_index: u64,
+    last_moment_index: u64,
     /// Whether somebody waits for the backup, as `litefs-py backup now` does.
     is_awaited: bool,
-    /// Schedules the daily, weekly, monthly and named restore points, which are copied so that they outlive the lines.
+    /// Decides which kept states the backup has.
     retention: Retention,
+    /// Schedules the removal of expired lines and moments.
     removals: Removals,
     /// Reports the successes and failures of each kind of removing job to the node's supervision of background work.
     removal_statuses: HashMap<Discriminant<Job>, supervision::Job>,
@@ -119,12 +117,11 @@ impl UploadSession {
             inherited: BTreeSet::new(),
             removal_statuses: HashMap::new(),
             wanted: Committed::default(),
-            wanted_at: Instant::now(),
+            round_began: Instant::now(),
             moments,
             retention: Retention::new(&catalog, context.cluster.now_ms()),
-            moment_index: 0,
-            pending: BTreeMap::new(),
-            queue: VecDeque::new(),
+            last_moment_index: 0,
+            pending: PendingDatabases::default(),
             removals: Removals::new(&catalog),
             damaged_blocks: BTreeSet::new(),
             block_retries: BlockRetries::default(),
@@ -141,13 +138,14 @@ impl UploadSession {
     /// a round now and then.
     pub fn is_idle(&self) -> bool {
         let is_all_written =
-            !self.must_write_catalog && !self.must_check_claim && self.moments.is_all_written();
-        let has_maintenance =
-            self.moments.is_head_behind() || self.retention.is_due(self.context.cluster.now_ms());
+            !self.must_write_catalog && !self.must_check_claim && self.moments.is_idle();
+        // The head is a small object in the target that names the newest moment.
+        let has_maintenance = self.moments.written().head_lacks_newest_moment()
+            || self.retention.is_due(self.context.cluster.now_ms());
         is_all_written
             && !has_maintenance
             && self.pending.is_empty()
-            && self.moment_index == self.context.cluster.index()
+            && self.last_moment_index == self.context.cluster.index()
     }
 
     /// Takes the place of a round while the session is idle. It only notes that the last moment is still current.
@@ -160,11 +158,12 @@ impl UploadSession {
         let now_ms = check_clock(&self.context, &self.catalog)?;
         self.block_retries.request_if_due(now_ms);
         self.find_pending(settings, now_ms);
-        self.must_write_catalog |= self.retention.plan(&self.context, &mut self.catalog, settings);
-        // Lines stay for `backup.keep`, and longer if a long-term restore point still has to be copied from them.
+        self.must_write_catalog |=
+            self.retention.update_settings_and_expire(&self.context, &mut self.catalog, settings);
+        // Lines stay for `backup.keep`, and longer if a kept state still has to be copied from them.
         let needed_ms = self.retention.oldest_needed_ms(&self.catalog).unwrap_or(i64::MAX);
         let horizon_ms = now_ms.saturating_sub(millis(settings.keep)).min(needed_ms);
-        self.expire(horizon_ms);
+        self.expire_lines_and_moments(horizon_ms);
         Ok(())
     }
 
@@ -172,16 +171,18 @@ impl UploadSession {
     ///
     /// The moment can be restored only if the uploads read the databases at exactly these positions. So this may first
     /// pause the cluster's commits, and return the guard of that pause, which the caller passes to [`Self::next_job`].
+    ///
+    /// Only an upload that extends a line reads at once. One that begins a line first makes requests to the target, for
+    /// which commits must not wait. If its database changes meanwhile, the moment is recorded as lacking that database.
     pub fn take_moment(&mut self, settings: &BackupSettings) -> Option<Pause> {
-        let extends_lines = self.queue.iter().any(|name| self.writers.contains_key(name));
+        let extends_lines = self.pending.queued().any(|name| self.writers.contains_key(name));
         // A pause also waits until the tree has all changes of files that are in the Raft log.
         let needs_pause = extends_lines || self.wanted.tree_is_behind_log;
         let pause = needs_pause.then(|| self.context.cluster.pause());
         let now_ms = self.context.cluster.now_ms();
-        // Commits may have come in since `plan`, so the positions are read again, within the pause. Without a pause, an
-        // upload may read a later state, and the moment is then recorded as lacking that database.
+        // Commits may have come in since `plan`, so the positions are read again, within the pause.
         self.find_pending(settings, now_ms);
-        self.moment_index = self.wanted.index;
+        self.last_moment_index = self.wanted.index;
         let wanted = &self.wanted.databases;
         let summary = &self.catalog.summary;
         let moment = Moment {
@@ -196,59 +197,20 @@ impl UploadSession {
             previous: None,
             previous_until_ms: None,
         };
-        let uploads = self.pending.keys().filter(|name| wanted.contains_key(*name));
+        let uploads = self.pending.names().filter(|name| wanted.contains_key(*name));
         self.moments.add(moment, uploads.cloned().collect(), millis(settings.interval));
         pause
     }
 
-    /// Closes the lines that are a day old or damaged, and those whose database was deleted or excluded. A line with a
-    /// running upload is left for a later round.
-    fn close_lines(&mut self, now_ms: i64) {
-        let mut closing = Vec::new();
-        for (name, line) in self.catalog.live() {
-            let is_gone = !self.wanted.databases.contains_key(name);
-            let needs_new_line = line.is_open
-                && (line.is_damaged || now_ms - line.full_copy_ms >= FULL_COPY_PERIOD_MS);
-            if (is_gone || needs_new_line) && !self.is_uploading(name) {
-                closing.push((name.clone(), is_gone));
-            }
-        }
-        let ended_ms = self.context.cluster.now_ms().max(self.catalog.summary.time_ms + 1);
-        for (name, is_gone) in closing {
-            self.writers.remove(&name);
-            self.inherited.remove(&name);
-            self.catalog.change_line(&name, |line| {
-                line.is_open = false;
-                line.ended_ms = is_gone.then_some(ended_ms);
-            });
-            self.catalog.summary.time_ms = ended_ms;
-            // Until the catalog records the deletion, a restore would bring the database back.
-            self.must_write_catalog |= is_gone;
-        }
-    }
-
-    /// Drops from the catalog the lines that no restore to `horizon_ms` or later needs, and schedules the removal of
-    /// old moments.
-    fn expire(&mut self, horizon_ms: i64) {
-        self.removals.expire_moments(horizon_ms, self.moments.last_ms());
-        let all = self.catalog.databases().iter();
-        let expired = all.filter(|(_, history)| history.has_expired_line(horizon_ms));
-        for name in expired.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-            self.catalog.change(&name).expire(horizon_ms);
-            self.catalog.summary.horizon_ms = self.catalog.summary.horizon_ms.max(horizon_ms);
-            self.must_write_catalog = true;
-        }
-    }
-
-    /// Returns the next job that can begin: a removal, an upload, or else one for the long-term restore points. An
-    /// upload gets a clone of `pause`.
+    /// Returns the next job that can begin: a removal, an upload, or else one for the kept states. An upload gets a
+    /// clone of `pause`.
     pub fn next_job(&mut self, pause: Option<&Pause>) -> Option<Job> {
         let now_ms = self.context.cluster.now_ms();
         if let Some(removal) = self.removals.next_job(self.catalog.summary.claim, now_ms) {
             return Some(removal);
         }
-        let Some(database) = self.queue.pop_front() else {
-            // The jobs for long-term restore points read the catalog from the target, so they wait until it is written.
+        let Some(database) = self.pending.pop_queued() else {
+            // The jobs for kept states read the catalog from the target, so they wait until it is written.
             return if self.must_write_catalog {
                 None
             } else {
@@ -258,10 +220,12 @@ impl UploadSession {
         self.start_upload(database, pause, now_ms)
     }
 
-    /// Records the result of a job in the catalog in memory. `Copying` and `Sweep` are the jobs that write and remove
-    /// the files of long-term restore points.
+    /// Records the result of a job in the catalog in memory.
     pub fn finish(&mut self, job: Job, outcome: Result<(), BackupError>) {
-        if matches!(job, Job::Sweep { .. } | Job::MomentRemoval { .. } | Job::Removal { .. }) {
+        if matches!(
+            job,
+            Job::SweepKeptFiles { .. } | Job::RemoveMoments { .. } | Job::RemoveLines { .. }
+        ) {
             let name = "removing what has expired from the backup";
             let status = self.removal_statuses.entry(discriminant(&job));
             status
@@ -271,27 +235,56 @@ impl UploadSession {
         let now_ms = self.context.cluster.now_ms();
         match (job, outcome) {
             (Job::Upload(upload), outcome) => self.finish_upload(*upload, outcome, now_ms),
-            (Job::Copying(copying), outcome) => self.finish_copying(*copying, outcome, now_ms),
-            (Job::Sweep { .. }, outcome) => self.retention.finish_sweep(outcome, now_ms),
-            (Job::MomentRemoval { .. }, Ok(())) => {}
-            (Job::MomentRemoval { .. }, Err(error)) => {
+            (Job::CopyKeptStates(copying), outcome) => {
+                let findings = self.retention.jobs.finish_copying(
+                    &mut self.catalog,
+                    *copying,
+                    outcome,
+                    now_ms,
+                );
+                self.must_write_catalog = true;
+                self.note_damage_from_copying(findings);
+            }
+            (Job::SweepKeptFiles { .. }, outcome) => {
+                self.retention.jobs.finish_sweep(outcome, now_ms)
+            }
+            (Job::RemoveMoments { .. }, Ok(())) => {}
+            (Job::RemoveMoments { .. }, Err(error)) => {
                 tracing::warn!(%error, "cannot remove old restore points from the backup; retrying in an hour");
             }
-            (Job::Removal { database, before_ms, .. }, outcome) => {
+            (Job::RemoveLines { database, before_ms, .. }, outcome) => {
                 self.removals.finish_lines(&mut self.catalog, database, before_ms, outcome, now_ms);
             }
         }
     }
 
-    /// Copying has to restore a state, so the damage that it meets is recorded like that of a drill.
-    fn finish_copying(&mut self, copying: Copying, outcome: Result<(), BackupError>, now_ms: i64) {
-        let findings = self.retention.finish_copying(&mut self.catalog, copying, outcome, now_ms);
-        self.must_write_catalog = true;
-        if let Some(why) = &findings.failure {
-            tracing::error!(url = self.context.target.url_of(""), why, "the backup is damaged");
-            let unknown_log_index = 0;
-            self.note_drill("the leader".to_owned(), unknown_log_index, findings);
-        }
+    /// For somebody who waits for the backup: makes the next round retry everything that has failed, and contact the
+    /// target even if nothing is new.
+    pub fn expedite(&mut self) {
+        self.must_check_claim = true;
+        self.is_awaited = true;
+        self.block_retries.request();
+        self.pending.cancel_back_offs();
+    }
+
+    /// Whether the target cannot reach the log entry `index` before some running upload has ended.
+    pub fn has_upload_needed_for(&self, index: u64) -> bool {
+        self.pending.has_upload_needed_for(index)
+    }
+
+    /// Whether an upload that the latest round has started still runs.
+    pub fn has_upload_of_latest_round(&self) -> bool {
+        self.pending.has_upload_of_round(self.round_began)
+    }
+
+    /// Whether the next upload only extends a line, and so needs no full copy.
+    pub fn is_next_upload_incremental(&self) -> bool {
+        self.pending.queued().next().is_some_and(|name| self.writers.contains_key(name))
+    }
+
+    /// Why a database does not get to the target, or a kept state is not copied.
+    pub fn failure(&self) -> Option<&BackupError> {
+        self.pending.failure(self.context.cluster.now_ms()).or(self.retention.jobs.failure.as_ref())
     }
 }
 

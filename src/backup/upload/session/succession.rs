@@ -13,16 +13,16 @@ use std::time::{Duration, Instant};
 use super::UploadSession;
 use crate::error::BackupError;
 use crate::layout::{Handover, LineInfo};
-use crate::upload::claim::Predecessor;
+use crate::upload::predecessor::Predecessor;
 use litefs_py_base::DatabaseName;
 
 /// How often a new leader looks for the last leader's handover.
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl UploadSession {
-    /// Takes over the last leader's open lines, after waiting for its handover until `deadline`. Call this before the
+    /// Reopens the last leader's open lines, after waiting for its handover until `deadline`. Call this before the
     /// first round of uploads.
-    pub fn inherit_lines(&mut self, deadline: Instant) -> Result<(), BackupError> {
+    pub fn continue_from_last_leader(&mut self, deadline: Instant) -> Result<(), BackupError> {
         let Some(Predecessor { claim, open_lines }) = self.predecessor.take() else {
             return Ok(());
         };
@@ -78,7 +78,7 @@ impl UploadSession {
         let has_no_file_in_flight = |name: &DatabaseName| match self.writers.get(name) {
             Some(writer) => !writer.has_unconfirmed_file,
             // Either an upload has the writer, or this leader has not touched a line that it has inherited.
-            None => self.inherited.contains(name) && !self.is_uploading(name),
+            None => self.inherited.contains(name) && !self.pending.is_uploading(name),
         };
         let open = self.catalog.live().filter(|(name, line)| {
             line.is_open && !line.needs_bridge && has_no_file_in_flight(name)
