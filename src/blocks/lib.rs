@@ -7,6 +7,7 @@
 //! *tree*, the replicated SQLite database of all ordinary files, which belongs to the crate `files`.
 #![forbid(unsafe_code)]
 
+mod aside;
 mod block;
 mod error;
 mod released;

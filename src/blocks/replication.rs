@@ -6,16 +6,17 @@
 //!
 //! # Rules
 //!
-//! - **A quorum has each published block.** A block is published only when a quorum of the voters has synced it, even
-//!   if the cluster already knows its hash. Without it, node A registers a block and dies before it sends it. B writes
-//!   the same bytes, finds their hash known and sends nothing, and no node has the content.
+//! - **A quorum has each published block.** A block is published only when a quorum of the voters has synced it. That
+//!   holds even for content whose hash the cluster knows, for which it reuses the existing block. Without it, node A
+//!   could announce a block and die before it sends it. B would write the same bytes, find their hash known and send
+//!   nothing, and no node would have the content.
 //! - **A witness cannot declare a block lost.** A cluster of two nodes can have a *witness*, which stores no data, and
 //!   lends its vote to one node, so that this one can work alone. The lent vote does not count when [`Blocks::find`]
 //!   asks whether a quorum lacks a block. Without this, node B, working alone, would report the blocks of node A as lost,
 //!   although A only has to be started.
 //! - **A missing block holds nothing up.** If an operator is removing a node that cannot be reached, [`Blocks::find`]
-//!   treats it as a node that lacks the block. The block then counts as lost, and a change of the voters does not wait
-//!   for lost blocks. The backup skips any block that it cannot get, and tries it again later. Without this, one file
+//!   treats it as a node that lacks the block. The block then counts as lost. Other crates rely on that: a change of the
+//!   voters does not wait for lost blocks, and the backup skips them and tries them again later. Without this, one file
 //!   that only a dead node has would keep all later files out of the backup, and that node could never be replaced.
 
 use std::collections::BTreeSet;
@@ -30,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::block::{Block, Content};
 use super::error::BlockError;
 use super::shared::Blocks;
-use super::wire::{Answer, Request};
+use super::wire::{Answer, Peer, Request};
 use litefs_py_base::{NodeId, QuorumSet};
 
 /// The time between two attempts to send a node a block, and between two checks whether to give up.
@@ -134,23 +135,7 @@ impl Blocks {
             let answer = if node == self.own_id {
                 self.offer_here(Arc::clone(&offer)).await
             } else {
-                let ask = async |request, content| match peer.ask(&request, content).await {
-                    Ok((answer, _)) => answer,
-                    Err(error) => Answer::Failed(error.to_string()),
-                };
-                let Offer { block, content, is_new, .. } = &*offer;
-                // The content is sent only if the node lacks the block.
-                let confirmation = if *is_new {
-                    Answer::Missing
-                } else {
-                    ask(Request::Confirm(*block), None).await
-                };
-                match confirmation {
-                    Answer::Missing => {
-                        ask(Request::Put(*block, content.sums.clone()), Some(content)).await
-                    }
-                    answer => answer,
-                }
+                offer_to_peer(&peer, &offer).await
             };
             if matches!(answer, Answer::Stored | Answer::NoRoom) {
                 let result = if matches!(answer, Answer::Stored) {
@@ -188,7 +173,7 @@ impl Blocks {
     pub async fn fetch(
         self: &Arc<Self>,
         block: Block,
-        quorums: FetchSources,
+        sources: FetchSources,
     ) -> Result<Content, BlockError> {
         let this = Arc::clone(self);
         self.on_runtime(async move {
@@ -203,7 +188,7 @@ impl Blocks {
             let was_in_memory = in_memory.is_some();
             let content = match in_memory {
                 Some(content) => content,
-                None => this.find(block, quorums).await?,
+                None => this.find(block, sources).await?,
             };
             // A block from memory is stored too, because the disk may have room by now.
             this.on_disk(move |this| {
@@ -228,16 +213,16 @@ impl Blocks {
     async fn find(
         self: &Arc<Self>,
         block: Block,
-        quorums: FetchSources,
+        sources: FetchSources,
     ) -> Result<Content, BlockError> {
         if let Some(content) =
-            self.on_disk(move |this| Ok(this.store.read_from_old_data(&block))).await?
+            self.on_disk(move |this| Ok(this.store.read_from_asides(&block))).await?
         {
             return Ok(content);
         }
 
         // Ask the nodes in a random order, and note those that say that they lack the block.
-        let mut others = quorums.others.clone();
+        let mut others = sources.others.clone();
         let mut lacking = BTreeSet::from([self.own_id]);
         others.shuffle(&mut rand::rng());
         for node in others {
@@ -248,16 +233,17 @@ impl Blocks {
             }
         }
 
-        let from_backup =
-            move |this: &Self| this.backup.get().map_or(Ok(None), |read| read(&block));
         // A quorum had the block when it was published, and any two quorums have a node in common. So if a quorum lacks
-        // it now, a copy has been destroyed, and the block counts as lost. It does so too if the only nodes that have not
-        // answered are being removed.
-        let counts_as_lost = quorums.voters.is_met(|node| lacking.contains(&node))
-            || quorums
+        // it now, a copy has been destroyed. A silent node may still have another, but nothing promises that any more,
+        // so the block counts as lost. It does so too if the only nodes that have not answered are being removed.
+        let counts_as_lost = sources.voters.is_met(|node| lacking.contains(&node))
+            || sources
                 .others
                 .iter()
                 .all(|node| lacking.contains(node) || self.is_unreachable_and_leaving(*node));
+
+        let from_backup =
+            move |this: &Self| this.backup.get().map_or(Ok(None), |read| read(&block));
         match self.on_disk(from_backup).await {
             Ok(Some(content)) => Ok(content),
             Ok(None) | Err(BlockError::Backup { .. }) if !counts_as_lost => {
@@ -279,5 +265,20 @@ impl Blocks {
             Ok(Ok((Answer::Progress(number), _))) => Some(number),
             _ => None,
         }
+    }
+}
+
+/// Makes one attempt to store the block on another node. The content is sent only if the node lacks the block.
+async fn offer_to_peer(peer: &Peer, offer: &Offer) -> Answer {
+    let ask = async |request, content| match peer.ask(&request, content).await {
+        Ok((answer, _)) => answer,
+        Err(error) => Answer::Failed(error.to_string()),
+    };
+    let Offer { block, content, is_new, .. } = offer;
+    let confirmation =
+        if *is_new { Answer::Missing } else { ask(Request::Confirm(*block), None).await };
+    match confirmation {
+        Answer::Missing => ask(Request::Put(*block, content.sums.clone()), Some(content)).await,
+        answer => answer,
     }
 }

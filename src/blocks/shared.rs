@@ -3,7 +3,8 @@
 //! A *block* is an immutable file with up to 4 MiB of a large file. This module has the state that the operations
 //! share: the local store, the clients for the other nodes, the *pins* that keep blocks from being deleted, and a few
 //! blocks in memory for which the disk had no room. [`crate::replication`] and [`crate::wire`] add the methods for
-//! transfers, and [`crate::released`] those for deleting early.
+//! transfers. [`crate::released`] adds those by which the nodes agree to delete replaced content before its grace period
+//! of two minutes is over.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -45,7 +46,8 @@ pub struct Blocks {
     pub(super) runtime: Handle,
     /// These keep the same block from being fetched twice at once.
     pub(super) fetch_locks: [tokio::sync::Mutex<()>; FETCH_LOCKS],
-    /// The replaced content of files that this node no longer needs, for the leader to ask.
+    /// The old content of overwritten or removed files that this node no longer needs. The leader asks each node for this
+    /// list, and deletes what is on all of them.
     pub(super) released: Mutex<Released>,
     /// The connections to the other nodes.
     links: Arc<dyn Links>,

@@ -5,9 +5,9 @@
 //! read has found damaged, so that they are fetched again. It does not know which blocks are in use: the *tree*, the
 //! replicated database of all ordinary files, has a row for each of those.
 //!
-//! The file of a block is `<group>/<id>-<hash>`, where a *group* is a directory for [`GROUP_IDS`] consecutive ids. It
-//! begins with a header of 4 KiB, which has the checksum of each piece (8 bytes, big-endian). The content follows, and
-//! may be padded with zeros to a multiple of 4 KiB.
+//! The file of a block is `<group>/<id>-<first half of its SHA-256>`, where a *group* is a directory for [`GROUP_IDS`]
+//! consecutive ids. It begins with a header of 4 KiB, which has the checksum of each piece (8 bytes, big-endian). The
+//! content follows, and may be padded with zeros to a multiple of 4 KiB.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -27,9 +27,11 @@ use litefs_py_base::durable;
 /// This many consecutive ids share a directory.
 pub const GROUP_IDS: i64 = 1 << 16;
 
-/// The size of the header, and the alignment of writes. `O_DIRECT` needs offsets, lengths and addresses that are
-/// multiples of the disk's sector (open(2)).
-const HEADER_BYTES: usize = 4096;
+/// The alignment of direct writes. `O_DIRECT` needs offsets, lengths and addresses that are multiples of the disk's
+/// sector (open(2)).
+const ALIGNMENT: usize = 4096;
+
+const HEADER_BYTES: usize = ALIGNMENT;
 
 /// No block is stored while the disk has less free space than this. The tree's own reserve is smaller, so a node that has
 /// no room for blocks can still apply the changes of the tree.
@@ -149,7 +151,7 @@ impl BlockStore {
     }
 
     /// Reads a whole block, and verifies its checksums. Unlike [`Self::read`], it neither notes nor logs damage.
-    pub(super) fn read_file(&self, block: &Block) -> io::Result<Content> {
+    pub(super) fn read_without_noting_damage(&self, block: &Block) -> io::Result<Content> {
         let file = File::open(self.path_of(block))?;
         let mut sums = vec![0; block.pieces() * 8];
         let mut bytes = vec![0; block.bytes as usize];
@@ -162,7 +164,9 @@ impl BlockStore {
 
     /// Reads a whole block, and verifies its checksums. A damaged block counts as [`BlockError::Missing`].
     pub fn read(&self, block: &Block) -> Result<Content, BlockError> {
-        let content = self.read_file(block).map_err(|error| self.note_read_error(block, error))?;
+        let content = self
+            .read_without_noting_damage(block)
+            .map_err(|error| self.note_read_error(block, error))?;
         // An operator may have copied a good file into its place.
         self.forget_damage(block.id);
         Ok(content)
@@ -173,6 +177,7 @@ impl BlockStore {
     ///
     /// Returns `None` if the file is missing or damaged, or if several files have this id. A restored or recovered cluster
     /// gives out ids again, so that can happen.
+    // RENAME read_expired -> read_by_id
     pub fn read_expired(&self, id: BlockId) -> Result<Option<Content>, BlockError> {
         let directory = self.directory_of(id / GROUP_IDS);
         let mut names = names_in(&directory)?;
@@ -283,8 +288,9 @@ impl BlockStore {
     fn write_aligned(&self, file: &File, header: &[u8], content: &Content) -> io::Result<()> {
         let spare = self.buffers.lock().pop();
         // The buffer has room for a chunk, for the header, and for moving its start up to an aligned address.
-        let mut buffer = spare.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + 2 * HEADER_BYTES]);
-        let start = buffer.as_ptr().align_offset(HEADER_BYTES);
+        let mut buffer =
+            spare.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + HEADER_BYTES + ALIGNMENT]);
+        let start = buffer.as_ptr().align_offset(ALIGNMENT);
         let aligned = &mut buffer[start..];
         let mut offset = 0;
         // What precedes the chunk in the buffer: the header for the first chunk, and nothing for the others.
@@ -292,7 +298,7 @@ impl BlockStore {
         for chunk in &content.chunks {
             // Only the last chunk can be short, and need padding.
             let end = prefix.len() + chunk.len();
-            let padded_end = end.next_multiple_of(HEADER_BYTES);
+            let padded_end = end.next_multiple_of(ALIGNMENT);
             aligned[..prefix.len()].copy_from_slice(prefix);
             aligned[prefix.len()..end].copy_from_slice(chunk);
             aligned[end..padded_end].fill(0);
@@ -344,7 +350,7 @@ fn unpadded<'a>(name: &str, file: &'a [u8]) -> Option<&'a [u8]> {
     let mut sha256 = [0; 32];
     let hash_digits = name.split_once('-')?.1.get(..16)?;
     sha256[..8].copy_from_slice(&u64::from_str_radix(hash_digits, 16).ok()?.to_be_bytes());
-    let zeros = last_piece.iter().rev().take(HEADER_BYTES).take_while(|byte| **byte == 0).count();
+    let zeros = last_piece.iter().rev().take(ALIGNMENT).take_while(|byte| **byte == 0).count();
     let matches_sum = |padding: &usize| {
         piece_checksum(&sha256, index, &last_piece[..last_piece.len() - padding]) == stored_sum
     };
@@ -355,56 +361,6 @@ fn unpadded<'a>(name: &str, file: &'a [u8]) -> Option<&'a [u8]> {
 
 fn wrong_checksum() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "its checksum is wrong")
-}
-
-// When a recovery or a restore replaces a node's data, the old data is not deleted, but *set aside* in `aside/<id>`,
-// with its own store of blocks. Those may be the last copies of blocks that the cluster still uses. A block's file name
-// includes its hash, so a file of the right name has the right content, whichever store it comes from.
-impl BlockStore {
-    /// Returns the stores that were set aside, each with the id that `litefs-py diverged list` shows.
-    pub fn asides(&self) -> Result<Vec<(String, Self)>, BlockError> {
-        let aside = self.directory().with_file_name("aside");
-        let store = |id: String| {
-            let directory = aside.join(&id).join(self.directory().file_name()?);
-            directory.is_dir().then(|| (id, Self::new(directory)))
-        };
-        Ok(names_in(&aside)?.into_iter().filter_map(store).collect())
-    }
-
-    /// Reads an undamaged copy from any store that was set aside.
-    pub(super) fn read_from_old_data(&self, block: &Block) -> Option<Content> {
-        self.asides().ok()?.iter().find_map(|(_, store)| store.read_file(block).ok())
-    }
-
-    /// Reads any undamaged copy on this node's disk, including those that were set aside.
-    pub fn read_any(&self, block: &Block) -> Result<Content, BlockError> {
-        self.read(block).or_else(|error| self.read_from_old_data(block).ok_or(error))
-    }
-
-    /// Moves a block here from the store `aside`, which is about to be deleted. A rename needs no room on the disk.
-    ///
-    /// An intact copy replaces a damaged one, and a damaged copy is taken only if this store has none. Returns whether the
-    /// block was moved.
-    pub fn adopt(&self, aside: &Self, block: &Block) -> Result<bool, BlockError> {
-        let from = aside.path_of(block);
-        let to = self.path_of(block);
-        if !from.try_exists().map_err(failed(&from))? || self.confirm(block).is_ok() {
-            return Ok(false);
-        }
-        match aside.read(block) {
-            // `Missing` means "damaged" here, because the file exists.
-            Err(BlockError::Missing(_)) if to.exists() => return Ok(false),
-            // The undamaged pieces of a damaged copy are better than none.
-            Ok(_) | Err(BlockError::Missing(_)) => {}
-            Err(error) => return Err(error),
-        }
-        let directory = self.durable_directory_of(block)?;
-        fs::rename(&from, &to).map_err(failed(&from))?;
-        durable::sync_directory(&directory).map_err(failed(&from))?;
-        // If the moved copy is damaged, this notes that, so that the block is fetched again.
-        self.scrub(block)?;
-        Ok(true)
-    }
 }
 
 #[cfg(test)]

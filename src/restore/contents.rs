@@ -1,38 +1,30 @@
 //! [`Contents`] lists what a path of the replicated mount held at some time, according to the backup.
 //!
-//! The backup stores each SQLite database by itself, and a [`Plan`] lists the backup files that give one state of it.
-//! All directories and ordinary files are in one more database, the *tree*, in which each has an [`Entry`]. The tree
-//! also has an empty *placeholder* file at the path of each database, which gives that database its owner and mode.
+//! The backup stores each SQLite database by itself. All directories and ordinary files are in one more database, the
+//! *tree*, in which each has an [`Entry`]. The tree also has an empty *placeholder* file at the path of each database,
+//! which gives that database its owner and mode.
 //!
-//! A *moment* is a restore point that has the states of all databases at one entry of the Raft log. A [`JointPlan`] has
-//! the plans of several databases, which are all of one moment if the backup has one for the wanted time.
+//! Each constructor takes these steps for the path that is restored, the *root*:
 //!
-//! Each constructor downloads the tree and no other data, and merges the tree's entries with the databases. The path that
-//! is restored is called the *root*.
+//! 1. It chooses the states of the databases. A [`Plan`] lists the backup files for one, and a [`JointPlan`] those for
+//!    all. If possible, they are of one *moment*, a restore point for all databases.
+//! 2. It downloads the tree, and no other data.
+//! 3. It merges the tree's entries with the databases into a list of [`Item`]s.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::error::{Damage, RestoreError, Result};
-use super::source::{Source, block_from};
+use super::source::Source;
+use super::sqlite_files::{JOURNAL_SUFFIXES, database_name, is_sqlite_file, journal_suffix};
+use super::tree_download::{download_tree, download_tree_for_owner};
 use super::workspace::{Workspace, is_staging_name};
-use litefs_py_backup::{BackupError, JointPlan, Moment, Plan};
+use litefs_py_backup::{JointPlan, Moment, Plan};
+use litefs_py_base::DatabaseName;
 use litefs_py_base::date::utc;
 use litefs_py_base::patterns::glob_matches;
-use litefs_py_base::{DatabaseName, SQLITE_MAGIC};
 use litefs_py_files::{Entry, FileError, TreeCopy};
 use litefs_py_store::beside;
-
-/// The suffixes of the files that SQLite keeps beside a database, and that have a part of its content. Both are called
-/// journals here.
-pub const JOURNAL_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
-
-/// [`JOURNAL_SUFFIXES`], and then the empty suffix, which stands for the SQLite file itself.
-pub const JOURNAL_AND_FILE_SUFFIXES: [&str; 3] = [JOURNAL_SUFFIXES[0], JOURNAL_SUFFIXES[1], ""];
-
-/// The restore of a single database needs the tree only for the owner and the mode. So it goes without them if the tree
-/// is larger than both this limit and the database.
-const SMALL_TREE_BYTES: u64 = 256 << 20;
 
 /// What the backup has at one path.
 pub enum Item {
@@ -72,43 +64,6 @@ impl Item {
     }
 }
 
-/// Downloads and opens the tree, or returns `None` if the plan has none. The content of large files is not in it, and
-/// is read from the backup on demand.
-fn download_tree(
-    source: &Source,
-    workspace: &Workspace,
-    joint: &JointPlan,
-) -> Result<Option<TreeCopy>> {
-    let Some(plan) = joint.plans.get(&DatabaseName::tree()) else { return Ok(None) };
-    let file = workspace.path().join("tree");
-    let target = source.target.clone();
-    source.download(plan, &file, &source.progress("downloading the tree", plan.bytes()))?;
-    Ok(Some(TreeCopy::open(&file, Box::new(move |block| block_from(&target, block)))?))
-}
-
-/// Downloads the tree as of `at_ms`, to look up the owner and the mode of the one database that `database_plan`
-/// restores. Without `needs_owner`, this fails if the tree is too large to be worth it ([`SMALL_TREE_BYTES`]).
-fn download_tree_for_owner(
-    source: &Source,
-    workspace: &Workspace,
-    database_plan: &Plan,
-    at_ms: Option<i64>,
-    needs_owner: bool,
-) -> Result<Option<TreeCopy>> {
-    let plan_tree =
-        |at_ms| JointPlan::new(&source.target, &source.catalog, at_ms, &DatabaseName::is_tree);
-    let joint = match plan_tree(at_ms) {
-        // The backup has the tree only as of the earlier `time_ms`. The owner and the mode of then are better than none.
-        Err(BackupError::Older { time_ms, .. }) => plan_tree(Some(time_ms)),
-        joint => joint,
-    }?;
-    let tree_bytes: u64 = joint.plans.values().map(Plan::bytes).sum();
-    if !needs_owner && tree_bytes > SMALL_TREE_BYTES.max(database_plan.bytes()) {
-        return Err(RestoreError::LargeTree);
-    }
-    download_tree(source, workspace, &joint)
-}
-
 /// All that one path of the mount held at one time.
 pub struct Contents {
     /// The path that is restored, relative to the mount. It is empty for the top directory.
@@ -121,12 +76,14 @@ pub struct Contents {
     /// The downloaded tree. It is `None` if the backup has no ordinary files, or if one database is restored without it.
     pub tree: Option<TreeCopy>,
     /// The states of the databases.
+    // RENAME joint -> joint_plan
     pub joint: JointPlan,
 }
 
 impl Contents {
     /// Reads everything as of the last moment up to `at_ms`, or the newest one. There are no items if the path did not
     /// exist.
+    // RENAME read -> for_time
     pub fn read(
         source: &Source,
         workspace: &Workspace,
@@ -135,9 +92,8 @@ impl Contents {
     ) -> Result<Self> {
         let is_needed = |name: &DatabaseName| is_needed_for(root, name);
         let (mut joint, damage) = source.joint_plan(at_ms, &is_needed)?;
-        // A plan without a log index is not of a moment, and only a moment records what `backup.exclude` was at its
-        // time. The present setting has to stand in.
-        if joint.index.is_none() {
+        // Only a moment records what `backup.exclude` was at its time. Otherwise the present setting has to stand in.
+        if !joint.is_one_moment() {
             joint.exclude.clone_from(&source.exclude);
         }
         Self::from_plan(source, workspace, root, joint, damage)
@@ -249,25 +205,27 @@ impl Contents {
         // The backup may contain the temporary directory of another restore that was under way.
         entries.retain(|(path, _)| !path.iter().any(is_staging_name));
         for (path, entry) in entries {
-            // The placeholder of a database that has a plan is added, and `add_database` then replaces it. Any other
-            // placeholder would be restored as an empty file, so it is left out. There are two kinds: a tombstone, whose
-            // database was being deleted, and an empty file at a path that was excluded from the backup.
-            let has_plan =
-                database_name(&path).is_some_and(|name| self.joint.plans.contains_key(&name));
-            let is_placeholder_without_data = entry.is_tombstone()
-                || (entry.is_file() && entry.size == 0 && self.was_excluded(&path));
-            if has_plan || !is_placeholder_without_data {
+            if !self.is_orphaned_placeholder(&path, &entry) {
                 self.items.insert(path, Item::Entry(entry));
             }
         }
         Ok(())
     }
 
+    /// Whether this is the placeholder of a database that is not restored. It must not come back as an empty file.
+    fn is_orphaned_placeholder(&self, path: &Path, entry: &Entry) -> bool {
+        if database_name(path).is_some_and(|name| self.joint.plans.contains_key(&name)) {
+            return false;
+        }
+        // A tombstone is the placeholder of a database that was being deleted.
+        entry.is_tombstone() || (entry.is_file() && entry.size == 0 && self.was_excluded(path))
+    }
+
     /// Adds a database in place of its placeholder, and the directories above it.
     fn add_database(&mut self, name: DatabaseName, plan: Plan) {
         let path = PathBuf::from(name.as_str());
-        // On the mount, a database hides any ordinary files with the names of its companions, such as `NAME-wal`. So
-        // those are not restored. A file `NAME-lock` is restored like any other.
+        // On the mount, a database hides any ordinary files with the names of its companions, such as `NAME-wal`. So those are
+        // not restored. The exception is `NAME-lock`, which is restored like any other file.
         for suffix in DatabaseName::SUFFIXES.into_iter().filter(|suffix| *suffix != "-lock") {
             let companion = beside(&path, suffix);
             if self.items.get(&companion).and_then(Item::entry).is_some_and(Entry::is_file) {
@@ -349,7 +307,7 @@ pub fn as_of(joint: &JointPlan) -> String {
 
 /// Warns if the databases are not from one moment.
 pub fn warn_if_no_common_state(source: &Source, joint: &JointPlan) {
-    if joint.index.is_none() && joint.plans.len() > 1 {
+    if !joint.is_one_moment() && joint.plans.len() > 1 {
         source.observer.warn(
             "warning: the backup has no common state for that time, so each database, and the files, are as of their \
              own last upload before it",
@@ -360,22 +318,4 @@ pub fn warn_if_no_common_state(source: &Source, joint: &JointPlan) {
 /// Whether this database is needed to restore `root`: it is the tree, or lies at or below `root`.
 pub fn is_needed_for(root: &Path, name: &DatabaseName) -> bool {
     name.is_tree() || Path::new(name.as_str()).starts_with(root)
-}
-
-/// The name that a database at this path would have, or `None` if no database can have that path.
-pub fn database_name(path: &Path) -> Option<DatabaseName> {
-    DatabaseName::from_path(path.to_str()?).ok()
-}
-
-/// Whether an entry is an ordinary file that begins with SQLite's magic string.
-pub fn is_sqlite_file(tree: &TreeCopy, entry: &Entry) -> Result<bool, FileError> {
-    Ok(entry.is_file() && tree.begins_with(entry, SQLITE_MAGIC)?)
-}
-
-/// The suffix from [`JOURNAL_SUFFIXES`] with which the path ends, or an empty string.
-pub fn journal_suffix(path: &Path) -> &'static str {
-    JOURNAL_SUFFIXES
-        .into_iter()
-        .find(|suffix| path.to_string_lossy().ends_with(suffix))
-        .unwrap_or_default()
 }

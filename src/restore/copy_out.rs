@@ -12,12 +12,13 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::contents::{Contents, Item, JOURNAL_AND_FILE_SUFFIXES, journal_suffix};
+use super::contents::{Contents, Item};
 use super::downloads::{Downloads, sync};
 use super::error::{RestoreError, Result, cannot};
 use super::outcome::Outcome;
 use super::progress::Progress;
 use super::source::Source;
+use super::sqlite_files::{JOURNAL_AND_FILE_SUFFIXES, journal_suffix};
 use super::workspace::{Workspace, remove};
 use litefs_py_base::durable;
 use litefs_py_files::{Entry, set_attributes, set_permissions, set_xattrs};
@@ -132,7 +133,7 @@ impl Assembly<'_> {
             names.retain(|path| !self.downloads.skipped.contains_key(*path));
             let Some((path, other_names)) = names.split_first() else { continue };
 
-            // Create the file under its first name.
+            // Create the file under its first name: from its download, or else from the tree.
             let first = self.destination(path);
             match self.downloads.local_copy(path) {
                 Some(copy) => fs::rename(copy, &first).map_err(cannot("make", &first))?,
@@ -191,7 +192,7 @@ impl Assembly<'_> {
         for (path, item) in items.iter().rev().filter(|(path, _)| *path != root) {
             finish_directory(item, &self.destination(path))?;
         }
-        // The journals beside the result go first, if there are any.
+        // Rename the journals beside the result, if there are any, and last, with the empty suffix, the result itself.
         for suffix in JOURNAL_AND_FILE_SUFFIXES {
             let from = beside(&self.staged_result, suffix);
             if from.symlink_metadata().is_ok() {

@@ -7,8 +7,8 @@
 //! A database is rebuilt from the files of the backup that its [`Plan`] lists.
 //!
 //! Each block is written straight to its offsets in the copies. An interrupted restore resumes with the copies that it
-//! has left. It trusts their data only if that has the right checksum, so nothing has to be synced or recorded
-//! meanwhile.
+//! has left, even if the user then asks for another time. It trusts their data only if that has the right checksum, so
+//! nothing has to be synced or recorded meanwhile.
 //!
 //! [`Downloads::fetch`] is the entry point. *Damage* means that an object of the backup is missing or corrupt. It
 //! affects only the paths that need that object, and the user may choose to restore the rest.
@@ -20,10 +20,11 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::THREADS;
-use super::contents::{Contents, Item, JOURNAL_AND_FILE_SUFFIXES, is_sqlite_file, journal_suffix};
+use super::contents::{Contents, Item};
 use super::error::{Damage, Result, cannot};
 use super::progress::Progress;
 use super::source::{Fetched, Source, split_off_damage};
+use super::sqlite_files::{JOURNAL_AND_FILE_SUFFIXES, is_sqlite_file, journal_suffix};
 use super::workspace::{Workspace, name_for, remove};
 use litefs_py_backup::{Plan, check_room, read_block};
 use litefs_py_base::SQLITE_MAGIC;
@@ -82,8 +83,8 @@ impl Job<'_> {
     }
 }
 
-/// Whether the file `copy` is known to have the data of this extent, by the hash of the extent's block. The hash cannot
-/// tell for an extent that is only a part of its block, so the result is then `false`.
+/// Whether `copy` has the data of this extent already. Only a block has a hash to check that by, so the result is
+/// `false` for an extent that is just a part of its block.
 fn has_whole_block(copy: &Path, extent: &Extent) -> bool {
     let Ok(file) = File::open(copy) else { return false };
     has_data(&file, extent.offset..extent.end())
@@ -188,8 +189,8 @@ impl<'a> Downloads<'a> {
                 Item::Entry(entry) => {
                     let extents = self.contents.tree_copy()?.extents(entry)?;
                     if extents.iter().any(|extent| extent.block.is_some()) {
-                        // No checksum covers the holes between the extents. An earlier attempt for another state may
-                        // have left data there. So the ranges go into the name, and such a copy is not reused.
+                        // No checksum covers the holes between the extents, where an attempt to restore another version of this file may have
+                        // left data. So the ranges go into the name, and a copy with other holes is not reused.
                         let ranges: Vec<_> =
                             extents.iter().map(|extent| (extent.offset, extent.len)).collect();
                         let copy = self.directory.join(name_for(&(entry.id, ranges)));
@@ -206,7 +207,7 @@ impl<'a> Downloads<'a> {
         Ok(new)
     }
 
-    /// Removes the copies that this restore does not use, which an earlier attempt for another state has left.
+    /// Removes the copies that this restore does not use. They are left from an attempt to restore another time.
     fn remove_unused(&self) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
         let used: BTreeSet<_> = self.copies.values().collect();
@@ -261,11 +262,18 @@ impl<'a> Downloads<'a> {
                 }
             }
         }
+        self.skip_damaged_paths(&damaged_copies);
+        Ok(())
+    }
 
-        // Record the paths of the damaged copies. A SQLite file and its journals (`-wal`, `-journal`) are only
-        // consistent together. So if one of the three is damaged, the other two count as damaged too, where they exist.
+    /// Records the paths that use these copies as skipped, each with the reason.
+    ///
+    /// A SQLite file and its journals (`-wal`, `-journal`) are only consistent together. So if one of the three is
+    /// damaged, the other two are skipped too, where they exist.
+    fn skip_damaged_paths(&mut self, damaged_copies: &BTreeMap<&PathBuf, String>) {
         for (path, copy) in &self.copies {
             let Some(why) = damaged_copies.get(copy) else { continue };
+            // The suffix is empty unless the path is that of a journal.
             let without_suffix =
                 path.to_str().and_then(|text| text.strip_suffix(journal_suffix(path)));
             let main_file = without_suffix.map_or(*path, Path::new);
@@ -276,7 +284,6 @@ impl<'a> Downloads<'a> {
                 }
             }
         }
-        Ok(())
     }
 
     /// Makes the copies durable.
@@ -311,11 +318,11 @@ impl<'a> Downloads<'a> {
         if !entry.is_file() {
             return std::os::unix::fs::symlink(tree.link_target(entry)?, to).map_err(failed);
         }
-        let copy = self.local_copy(path).map(File::open).transpose().map_err(&failed)?;
+        let downloaded = self.local_copy(path).map(File::open).transpose().map_err(&failed)?;
         let file = File::create_new(to).map_err(&failed)?;
         for extent in tree.extents(entry)? {
-            let bytes = match &copy {
-                Some(copy) => extent.read_from(copy).map_err(&failed)?,
+            let bytes = match &downloaded {
+                Some(downloaded) => extent.read_from(downloaded).map_err(&failed)?,
                 None => tree.read(&extent)?,
             };
             file.write_all_at(&bytes, extent.offset).map_err(&failed)?;

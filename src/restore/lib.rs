@@ -22,11 +22,13 @@ mod outcome;
 mod privacy;
 mod progress;
 mod source;
+mod sqlite_files;
 #[cfg(test)]
 mod tests;
+mod tree_download;
 mod workspace;
 
-pub use contents::{Contents, Item, as_of, database_name, is_needed_for, warn_if_no_common_state};
+pub use contents::{Contents, Item, as_of, is_needed_for, warn_if_no_common_state};
 pub use copy_out::copy_out;
 pub use error::{Damage, NodeError, RestoreError};
 pub use find::{OwnerLookup, find};
@@ -35,6 +37,7 @@ pub use new_cluster::BackupDownload;
 pub use outcome::{Outcome, UndoPoint};
 pub use progress::RestoreObserver;
 pub use source::{Source, block_from};
+pub use sqlite_files::database_name;
 pub use workspace::{Workspace, name_for, private_directory};
 
 /// How many files are restored at a time. Each thread holds a block of up to 4 MiB in memory, and a copy of it.

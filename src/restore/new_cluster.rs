@@ -25,6 +25,7 @@ pub struct BackupDownload {
     pub directory: PathBuf,
     /// For each database, the backup files that give its chosen state. The states are chosen jointly, so that they are of
     /// one point in the Raft log if the backup has one.
+    // RENAME joint -> joint_plan
     pub joint: JointPlan,
     /// Lets the new cluster continue the backup. A *claim* is the random number by which the backup names the cluster
     /// that writes it. This has the original cluster's claim and the time of this restore. The new cluster may take over
@@ -52,18 +53,15 @@ impl BackupDownload {
         let newest = JointPlan::one_by_one(&source.target, &source.catalog, None, &all_databases);
         let restored_ms = signed_unix_ms().max(newest.map_or(0, |newest| newest.time_ms));
         let claims = BackupClaims::from_restore(source.catalog.summary.claim, restored_ms);
-        let cluster = Self { directory, joint, claims, damage, block_bytes: 0 };
+        let download = Self { directory, joint, claims, damage, block_bytes: 0 };
 
         // Check the room, less what an earlier attempt has downloaded. The directory may not exist yet.
-        let downloaded_bytes = |name| cluster.file(name).metadata().map_or(0, |file| file.len());
-        let needed = cluster
-            .joint
-            .plans
-            .iter()
-            .map(|(name, plan)| plan.bytes().saturating_sub(downloaded_bytes(name)));
-        let existing_ancestor = cluster.directory.ancestors().find(|path| path.exists());
-        check_room(existing_ancestor.unwrap_or(&cluster.directory), needed.sum())?;
-        Ok(cluster)
+        let downloaded_bytes = |name| download.file(name).metadata().map_or(0, |file| file.len());
+        let plans = download.joint.plans.iter();
+        let needed = plans.map(|(name, plan)| plan.bytes().saturating_sub(downloaded_bytes(name)));
+        let existing_ancestor = download.directory.ancestors().find(|path| path.exists());
+        check_room(existing_ancestor.unwrap_or(&download.directory), needed.sum())?;
+        Ok(download)
     }
 
     /// The local file into which a database is downloaded.

@@ -26,8 +26,9 @@ use litefs_py_config::BackupTarget;
 pub struct Source {
     pub target: Target,
     pub catalog: Catalog,
-    /// The patterns of the databases that are not backed up, from the setting `backup.exclude` of this machine's node.
-    /// The caller sets it if there is a node. It stands in where the backup does not record what was excluded.
+    /// The patterns of the databases that are not backed up, from the setting `backup.exclude` of this machine's node. A
+    /// restore needs them to tell such a database from one that did not exist. They stand in where the backup does not
+    /// record what was excluded. The caller sets them if there is a node.
     pub exclude: Vec<String>,
     pub observer: &'static dyn RestoreObserver,
     /// Whether a restore leaves out what is damaged, instead of failing.
@@ -162,7 +163,8 @@ impl Source {
         Progress::new(self.observer, step, all_bytes)
     }
 
-    /// Downloads a database. Returns how many bytes an earlier attempt had restored.
+    /// Downloads a database to `path`, and resumes with a partial file that an earlier attempt has left there. Returns how
+    /// many bytes of that it has kept.
     pub(super) fn download(
         &self,
         plan: &Plan,

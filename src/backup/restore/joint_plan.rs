@@ -71,6 +71,11 @@ impl JointPlan {
         Ok(joint_plan)
     }
 
+    /// Whether all databases are as of one entry of the Raft log.
+    pub fn is_one_moment(&self) -> bool {
+        self.index.is_some()
+    }
+
     /// Fails if the cluster had a later state at `at_ms` than this plan restores.
     fn check_is_current(
         &self,

@@ -65,6 +65,19 @@ enum Payload<'a> {
     Part(&'a mut dyn Content, Range<u64>),
 }
 
+/// The result of one attempt at a request.
+struct Attempt {
+    answer: Response<Body>,
+    calls_for_retry: bool,
+}
+
+/// A signed request without its body, which can be sent several times.
+struct SignedRequest {
+    url: String,
+    authorization: String,
+    headers: Vec<(&'static str, String)>,
+}
+
 /// The error for an answer that reports a failure, or that cannot be read.
 struct FailedAnswer {
     error: BackupError,
@@ -94,7 +107,7 @@ impl Bucket {
         format!("{}{name}", self.address.directory)
     }
 
-    fn failed(&self, what: &'static str, name: &str, why: &dyn Display) -> BackupError {
+    fn storage_error(&self, what: &'static str, name: &str, why: &dyn Display) -> BackupError {
         BackupError::Storage { what, place: self.url_of(name), why: why.to_string() }
     }
 
@@ -108,15 +121,58 @@ impl Bucket {
         extra_headers: &[(&'static str, String)],
         mut content: Payload<'_>,
     ) -> Result<Response<Body>, BackupError> {
-        let failed = |why: String| self.failed("requesting", name, &why);
-        // Build the parts of the request that AWS Signature Version 4 covers.
+        let signed = self.sign(method, name, query, extra_headers, &mut content)?;
+        let request_error = |why: String| self.storage_error("requesting", name, &why);
+        let mut retries = Retries::new();
+        loop {
+            let request = Builder::new().method(method).uri(&signed.url);
+            let request = request.header("authorization", &signed.authorization);
+            let request =
+                signed.headers.iter().fold(request, |all, (name, value)| all.header(*name, value));
+            // A file's content is left to the caller to stream, and any other body is read here.
+            let attempt = self.send_once(request, &mut content).and_then(|answer| {
+                let is_file = method == "GET" && !name.is_empty() && answer.status().is_success();
+                if is_file {
+                    Ok(Attempt { answer, calls_for_retry: false })
+                } else {
+                    read_whole(answer)
+                }
+            });
+            let transient_failure = match &attempt {
+                Ok(Attempt { answer, calls_for_retry: true }) => {
+                    Some(format!("the storage answered {}", answer.status()))
+                }
+                Err(error) if is_transient_error(error) => Some(error.to_string()),
+                Ok(_) | Err(_) => None,
+            };
+            // `back_off` sleeps before the next attempt, or returns false if there is none.
+            let will_retry = transient_failure
+                .is_some_and(|why| retries.back_off(self.on_outage.as_ref(), &request_error(why)));
+            if !will_retry {
+                return attempt.map(|attempt| attempt.answer).map_err(|error| {
+                    request_error(format!("{error}{}", certificate_advice(&error)))
+                });
+            }
+        }
+    }
+
+    /// Builds the URL and the headers of a request, and signs them with AWS Signature Version 4.
+    fn sign(
+        &self,
+        method: &'static str,
+        name: &str,
+        query: &[(&str, &str)],
+        extra_headers: &[(&'static str, String)],
+        content: &mut Payload<'_>,
+    ) -> Result<SignedRequest, BackupError> {
         let key = if name.is_empty() { String::new() } else { self.key(name) };
         let path = format!("{}/{}", self.address.root, percent_encode_path(&key));
         let pair = |(key, value): &(&str, &str)| {
             format!("{}={}", percent_encode(key), percent_encode(value))
         };
         let query = query.iter().map(pair).collect::<Vec<_>>().join("&");
-        let (hash, md5) = digests(&mut content).map_err(|error| failed(error.to_string()))?;
+        let (hash, md5) =
+            digests(content).map_err(|error| self.storage_error("requesting", name, &error))?;
         let time = iso8601_basic(signed_unix_ms());
         // The credentials are read for each request, because temporary ones are replaced in their file.
         let credentials = credentials(&self.settings)?;
@@ -137,34 +193,9 @@ impl Bucket {
             headers: &headers,
             payload_sha256: &hash,
         };
-        let signed = credentials.sign(&request, &self.address.region, &time);
+        let authorization = credentials.sign(&request, &self.address.region, &time);
         let url = format!("{}{path}?{query}", self.address.origin);
-        // Send it until there is a final answer, or no retry is left.
-        let mut retries = Retries::new();
-        loop {
-            let request = Builder::new().method(method).uri(&url).header("authorization", &signed);
-            let request =
-                headers.iter().fold(request, |all, (name, value)| all.header(*name, value));
-            // A file's content is left to the caller to stream, and any other body is read here. Each response is
-            // paired with whether it calls for a retry.
-            let answer = self.send_once(request, &mut content).and_then(|answer| {
-                let is_file = method == "GET" && !name.is_empty() && answer.status().is_success();
-                if is_file { Ok((answer, false)) } else { read_whole(answer) }
-            });
-            let is_transient = match &answer {
-                Ok((_, calls_for_retry)) => *calls_for_retry,
-                Err(error) => is_transient_error(error),
-            };
-            let why = || match &answer {
-                Ok((answer, _)) => failed(format!("the storage answered {}", answer.status())),
-                Err(error) => failed(error.to_string()),
-            };
-            // `back_off` sleeps before the next attempt, or returns false if there is none.
-            if !is_transient || !retries.back_off(self.on_outage.as_ref(), &why()) {
-                let failure = |error| failed(format!("{error}{}", certificate_advice(&error)));
-                return answer.map(|(answer, _)| answer).map_err(failure);
-            }
-        }
+        Ok(SignedRequest { url, authorization, headers })
     }
 
     /// Sends a request once.
@@ -186,16 +217,16 @@ impl Bucket {
 
     /// Fails if the response reports an error.
     fn expect_success(&self, name: &str, answer: Response<Body>) -> Result<(), BackupError> {
-        self.text(name, answer).map(drop)
+        self.read_text(name, answer).map(drop)
     }
 
     /// Returns the body of a response, or the error that the service reports in it.
-    fn text(&self, name: &str, answer: Response<Body>) -> Result<String, BackupError> {
-        self.text_or_failure(name, answer).map_err(|refusal| refusal.error)
+    fn read_text(&self, name: &str, answer: Response<Body>) -> Result<String, BackupError> {
+        self.read_text_or_failure(name, answer).map_err(|failure| failure.error)
     }
 
-    /// Like [`Self::text`], but the error also says whether the bucket is missing.
-    fn text_or_failure(
+    /// Like [`Self::read_text`], but the error also says whether the bucket is missing.
+    fn read_text_or_failure(
         &self,
         name: &str,
         mut answer: Response<Body>,
@@ -204,7 +235,7 @@ impl Bucket {
         let text = match answer.body_mut().with_config().limit(ANSWER_BYTES_MAX).read_to_string() {
             Ok(text) => text,
             Err(error) => {
-                let error = self.failed("reading the answer for", name, &error);
+                let error = self.storage_error("reading the answer for", name, &error);
                 return Err(FailedAnswer { error, is_missing_bucket: false });
             }
         };
@@ -216,7 +247,7 @@ impl Bucket {
         let reported = ServiceError::parse(&text);
         let said = reported.as_ref().map_or_default(ServiceError::to_string);
         Err(FailedAnswer {
-            error: self.failed(
+            error: self.storage_error(
                 "requesting",
                 name,
                 &format!("the storage answered {status} {said}"),
@@ -248,9 +279,9 @@ impl Bucket {
             // Parameters without a value are left out.
             let query: Vec<_> = query.into_iter().filter(|(_, value)| !value.is_empty()).collect();
             let answer = self.send("GET", "", &query, &[], Payload::Nothing)?;
-            let text = self.text("", answer)?;
-            let xml =
-                Document::parse(&text).map_err(|error| self.failed("listing", prefix, &error))?;
+            let text = self.read_text("", answer)?;
+            let xml = Document::parse(&text)
+                .map_err(|error| self.storage_error("listing", prefix, &error))?;
             let found = xml.descendants().filter_map(|node| match node.tag_name().name() {
                 "Contents" => find(node, "Key")?.text(),
                 "CommonPrefixes" => find(node, "Prefix")?.text(),
@@ -265,7 +296,7 @@ impl Bucket {
                 // A service that knows only the first version of ListObjects gives no token.
                 _ if is_truncated.map(str::trim) == Some("true") => {
                     let why = "the service cuts the list short, and does not support ListObjectsV2";
-                    return Err(self.failed("listing", prefix, &why));
+                    return Err(self.storage_error("listing", prefix, &why));
                 }
                 _ => return Ok(names),
             }
@@ -283,7 +314,7 @@ impl Bucket {
     ) -> Result<(), BackupError> {
         let begun =
             self.send("POST", name, &[("uploads", "")], &timestamp(time_ms), Payload::Bytes(b""))?;
-        let id = self.field(name, begun, "UploadId")?;
+        let id = self.read_xml_field(name, begun, "UploadId")?;
         let upload = [("uploadId", id.as_str())];
         let mut send_all = || {
             let mut parts = String::new();
@@ -307,18 +338,20 @@ impl Bucket {
     }
 
     /// The text of the XML element `field` in a successful answer about the file `name`.
-    fn field(
+    fn read_xml_field(
         &self,
         name: &str,
         answer: Response<Body>,
         field: &str,
     ) -> Result<String, BackupError> {
-        let text = self.text(name, answer)?;
+        let text = self.read_text(name, answer)?;
         let xml = Document::parse(&text).ok();
         let value = xml.as_ref().and_then(|xml| find(xml.root(), field));
         // SeaweedFS 4.09 gives some copied parts an empty ETag, and accepts it when the upload is completed.
         let value = value.map(|node| node.text().unwrap_or_default().to_owned());
-        value.ok_or_else(|| self.failed("writing", name, &format!("the answer has no {field}")))
+        value.ok_or_else(|| {
+            self.storage_error("writing", name, &format!("the answer has no {field}"))
+        })
     }
 
     /// Begins to read a range of a file. Returns `None` if there is no such file.
@@ -332,9 +365,10 @@ impl Bucket {
         if status == StatusCode::RANGE_NOT_SATISFIABLE {
             return Ok(Some(Box::new(io::empty())));
         }
-        let Err(refusal) = self.text_or_failure(name, answer) else { return Ok(None) };
+        // The status is a failure, so this always gives an error.
+        let Err(failure) = self.read_text_or_failure(name, answer) else { return Ok(None) };
         let is_missing = match status {
-            StatusCode::NOT_FOUND => !refusal.is_missing_bucket,
+            StatusCode::NOT_FOUND => !failure.is_missing_bucket,
             // S3 gives this answer for a missing file to somebody who may not list the whole bucket. A listing with the
             // key as its prefix decides. `list_keys` strips the prefix, so the file itself appears as an empty string.
             StatusCode::FORBIDDEN => self
@@ -342,11 +376,11 @@ impl Bucket {
                 .is_ok_and(|suffixes| !suffixes.iter().any(String::is_empty)),
             _ => false,
         };
-        if is_missing { Ok(None) } else { Err(refusal.error) }
+        if is_missing { Ok(None) } else { Err(failure.error) }
     }
 
     /// The value of a header of a successful answer, or an empty string if it has none.
-    fn header(
+    fn read_header(
         &self,
         name: &str,
         answer: Response<Body>,
@@ -366,11 +400,12 @@ impl Storage for Bucket {
         if options.is_empty() { place } else { format!("{place}?{options}") }
     }
 
-    fn patient(&self, on_outage: OutageCallback) -> Option<Arc<dyn Storage>> {
+    fn with_long_retries(&self, on_outage: OutageCallback) -> Option<Arc<dyn Storage>> {
         Some(Arc::new(Self { on_outage: Some(on_outage), ..self.clone() }))
     }
 
     fn level_names(&self) -> LevelNames {
+        // Litestream names the directories for its compaction levels differently in a bucket than on a disk.
         LevelNames::OfBucket
     }
 
@@ -390,7 +425,7 @@ impl Storage for Bucket {
         if len > PART_BYTES {
             return self.write_in_parts(name, len, time_ms, |query, range| {
                 let answer = self.send("PUT", name, query, &[], Payload::Part(content, range))?;
-                self.header(name, answer, "etag")
+                self.read_header(name, answer, "etag")
             });
         }
         let answer =
@@ -415,11 +450,15 @@ impl Storage for Bucket {
         let source = format!("/{}/{}", self.address.bucket, self.key(from));
         let source = ("x-amz-copy-source", percent_encode_path(&source));
         let head = self.send("HEAD", from, &[], &[], Payload::Nothing)?;
-        let len = self.header(from, head, "content-length")?.parse().unwrap_or_default();
+        let len = self.read_header(from, head, "content-length")?.parse().unwrap_or_default();
         if len > PART_BYTES {
             return self.write_in_parts(to, len, time_ms, |query, range| {
                 let headers = [source.clone(), ("x-amz-copy-source-range", range_header(&range))];
-                self.field(to, self.send("PUT", to, query, &headers, Payload::Bytes(b""))?, "ETag")
+                self.read_xml_field(
+                    to,
+                    self.send("PUT", to, query, &headers, Payload::Bytes(b""))?,
+                    "ETag",
+                )
             });
         }
         let answer = self.send("PUT", to, &[], &[source], Payload::Bytes(b""))?;
@@ -459,13 +498,14 @@ impl Storage for Bucket {
     }
 }
 
-/// Reads a response that is not a file, so that a connection that breaks within it is retried, too. Returns whether the
-/// response calls for a retry.
-fn read_whole(answer: Response<Body>) -> Result<(Response<Body>, bool), ureq::Error> {
+/// Reads a response that is not a file, so that a connection that breaks within it is retried, too.
+fn read_whole(answer: Response<Body>) -> Result<Attempt, ureq::Error> {
     let (head, body) = answer.into_parts();
     let bytes = body.into_with_config().limit(ANSWER_BYTES_MAX).read_to_vec()?;
-    let is_transient = is_transient_answer(head.status.as_u16(), &String::from_utf8_lossy(&bytes));
-    Ok((Response::from_parts(head, Body::builder().data(bytes)), is_transient))
+    let calls_for_retry =
+        is_transient_answer(head.status.as_u16(), &String::from_utf8_lossy(&bytes));
+    let answer = Response::from_parts(head, Body::builder().data(bytes));
+    Ok(Attempt { answer, calls_for_retry })
 }
 
 /// A file as it arrives. When the connection breaks, the rest is requested again.
@@ -492,7 +532,7 @@ impl Read for Download {
                 Err(error) => io::Error::other(error),
             };
             let retries = self.retries.get_or_insert_with(Retries::new);
-            let why = self.bucket.failed("reading", &self.name, &error);
+            let why = self.bucket.storage_error("reading", &self.name, &error);
             if !retries.back_off(self.bucket.on_outage.as_ref(), &why) {
                 return Err(error);
             }

@@ -1,6 +1,7 @@
 //! Encrypts the files of a backup before they leave the machine, and decrypts any range of them.
 //!
-//! [`Sealer`] encrypts and [`Decryptor`] decrypts. An encrypted file has this layout:
+//! [`Sealer`] writes a file, and *seals* (encrypts) it if the backup has a key. [`Unsealer`] reads a sealed file, which
+//! has this layout:
 //!
 //! ```text
 //! "LFPYENC1" | salt (32 bytes) | chunk 0 | chunk 1 | ... | last chunk
@@ -14,7 +15,8 @@
 //! Files of different databases can have the same last part. So the salt *binds* the file to its directory, and a file
 //! that was moved to another database is refused. The directory tag is an HMAC of the random bytes and the directory.
 //! The mark is an HMAC of the random bytes alone, and says that the tag has to be checked. A salt without a valid mark
-//! is taken as 32 random bytes, and binds nothing.
+//! is taken as 32 random bytes, and binds nothing. That is no way around the binding: the file's key depends on the
+//! whole salt, so a file whose mark was removed cannot be decrypted.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -73,7 +75,7 @@ impl Key {
         hex(&hmac::sign(&key, &[b"name", name.as_bytes()].concat()).as_ref()[..16])
     }
 
-    /// Fails if a file with this salt was written for another directory.
+    /// Fails if a file with this salt was written for another directory ([`bound_directory`]).
     fn check_directory(&self, name: &str, salt: &[u8]) -> io::Result<()> {
         let expected = self.salt(name, salt.get(..RANDOM_BYTES).unwrap_or_default());
         let random_and_mark = expected.get(..RANDOM_BYTES + TAG_BYTES);
@@ -86,7 +88,7 @@ impl Key {
     }
 
     /// Derives the key of one file.
-    fn of_file(&self, name: &str, salt: &[u8]) -> io::Result<LessSafeKey> {
+    fn file_key(&self, name: &str, salt: &[u8]) -> io::Result<LessSafeKey> {
         let info = [name.rsplit('/').next().unwrap_or(name).as_bytes()];
         let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.as_bytes());
         let key = secret.expand(&info, &CHACHA20_POLY1305).map_err(|_| failed())?;
@@ -96,7 +98,8 @@ impl Key {
 
 /// The directory that a file is bound to.
 ///
-/// A *line* has one full copy of a database and its later changes. For `app.db` and its line `L`:
+/// A database is backed up in directories called *lines*. Each has a full copy (in level 9), the checksums of its pages
+/// (`sums`), and the later changes (in the lower levels). For `app.db` and its line `L`:
 ///
 /// | File in a directory | File in a bucket | Bound to |
 /// |---|---|---|
@@ -106,15 +109,16 @@ impl Key {
 fn bound_directory(name: &str) -> String {
     let parts: Vec<&str> = name.split('/').collect();
     let directory = match &parts[..] {
-        // These files need no binding, because no two of them have the same name.
+        // The files of the backup's index need no binding, because no two of them have the same name.
         [".catalog", ..] => &[],
-        // The storage duplicates a full copy (level 9) and its page checksums from one line to the next. So they are
-        // bound only to the database.
-        [database @ .., _, "sums"]
-        | [database @ .., _, "ltx", "9", _]
-        | [database @ .., _, "0009", _] => database,
+        // The storage duplicates a full copy and its page checksums from one line to the next. So they are bound only
+        // to the database.
+        [database @ .., _line, "sums"]
+        | [database @ .., _line, "ltx", "9", _]
+        | [database @ .., _line, "0009", _] => database,
         // Files with changes are bound to their line.
-        [line @ .., "ltx", _, _] | [line @ .., _, _] => line,
+        [line @ .., "ltx", _level, _file] | [line @ .., _level, _file] => line,
+        // A file at the top of the backup has no directory.
         _ => &[],
     };
     directory.join("/")
@@ -153,7 +157,7 @@ impl<W: Write> Sealer<W> {
             SystemRandom::new().fill(&mut random).map_err(|_| failed())?;
             let salt = key.salt(name, &random);
             file.write_all(&[MAGIC.as_slice(), &salt].concat())?;
-            file_key = Some(key.of_file(name, &salt)?);
+            file_key = Some(key.file_key(name, &salt)?);
         }
         Ok(Self { file, key: file_key, number: 0, chunk: Vec::new() })
     }
@@ -193,7 +197,7 @@ impl<W: Write> Write for Sealer<W> {
 }
 
 /// Reads an encrypted file.
-pub struct Decryptor<R: Read> {
+pub struct Unsealer<R: Read> {
     chunks: R,
     key: LessSafeKey,
     /// The number of the next chunk.
@@ -202,18 +206,18 @@ pub struct Decryptor<R: Read> {
     chunk: io::Cursor<Vec<u8>>,
 }
 
-impl<R: Read> Decryptor<R> {
+impl<R: Read> Unsealer<R> {
     /// Prepares to read the content from `offset` on. `header` has the file's first [`HEADER_BYTES`], and `chunks`
     /// begins where [`sealed_range`] says.
     pub fn new(header: &[u8], chunks: R, name: &str, key: &Key, offset: u64) -> io::Result<Self> {
         let salt = header.get(MAGIC.len()..).unwrap_or_default();
         key.check_directory(name, salt)?;
-        let key = key.of_file(name, salt)?;
+        let key = key.file_key(name, salt)?;
         let number = offset / CHUNK_BYTES;
-        let mut opener = Self { chunks, key, number, chunk: io::Cursor::default() };
-        opener.read_chunk()?;
-        opener.chunk.set_position(offset % CHUNK_BYTES);
-        Ok(opener)
+        let mut unsealer = Self { chunks, key, number, chunk: io::Cursor::default() };
+        unsealer.read_chunk()?;
+        unsealer.chunk.set_position(offset % CHUNK_BYTES);
+        Ok(unsealer)
     }
 
     fn read_chunk(&mut self) -> io::Result<()> {
@@ -230,7 +234,7 @@ impl<R: Read> Decryptor<R> {
     }
 }
 
-impl<R: Read> Read for Decryptor<R> {
+impl<R: Read> Read for Unsealer<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         // Only a full chunk has a successor. After the short last one, the cursor returns 0.
         if self.chunk.position() == CHUNK_BYTES {
@@ -254,8 +258,7 @@ mod tests {
         let chunks = &file[sealed_range(&(offset..u64::MAX)).start as usize..];
         let header = &file[..HEADER_BYTES as usize];
         let mut content = Vec::new();
-        Decryptor::new(header, chunks, name, &Key(key.into()), offset)?
-            .read_to_end(&mut content)?;
+        Unsealer::new(header, chunks, name, &Key(key.into()), offset)?.read_to_end(&mut content)?;
         Ok(content)
     }
 

@@ -56,7 +56,7 @@ pub fn credentials(settings: &BackupTarget) -> Result<Credentials, BackupError> 
 fn in_default_section(text: &str, key: &str) -> Option<String> {
     let mut all = text::default_section(text).flat_map(text::assignments);
     let (_, value) = all.find(|(name, _)| name.eq_ignore_ascii_case(key))?;
-    // No key has a space, so what follows one is a comment.
+    // AWS credentials contain no spaces, so whatever follows the value's first word is a comment.
     value.split_whitespace().next().map(|word| word.trim_matches(['"', '\'']).to_owned())
 }
 

@@ -42,7 +42,7 @@ pub trait Storage: Send + Sync {
     fn url_of(&self, name: &str) -> String;
 
     /// The same storage, with requests that are retried through an outage. Returns `None` if this kind retries nothing.
-    fn patient(&self, _patience: OutageCallback) -> Option<Arc<dyn Storage>> {
+    fn with_long_retries(&self, _on_outage: OutageCallback) -> Option<Arc<dyn Storage>> {
         None
     }
 

@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::bucket::Bucket;
-use super::cipher::{Decryptor, HEADER_BYTES, Key, MAGIC, Sealer, sealed_range};
+use super::cipher::{HEADER_BYTES, Key, MAGIC, Sealer, Unsealer, sealed_range};
 use super::directory::Directory;
 use super::interface::{ALL, LevelNames, Reader, Storage};
 use super::proxy::{Proxied, Proxy};
@@ -82,7 +82,7 @@ impl Target {
     /// The same target, with requests that are retried for minutes. `on_outage` is told about lasting failures.
     #[must_use]
     pub fn with_long_retries(self, on_outage: OutageCallback) -> Self {
-        Self { storage: self.storage.patient(on_outage).unwrap_or(self.storage), ..self }
+        Self { storage: self.storage.with_long_retries(on_outage).unwrap_or(self.storage), ..self }
     }
 
     /// The URL of a file or a directory.
@@ -132,8 +132,8 @@ impl Target {
             file.by_ref().take(HEADER_BYTES).read_to_end(&mut header).map_err(failed)?;
             self.read_stored(name, sealed)?
         };
-        let opener = Decryptor::new(&header, chunks, name, key, range.start).map_err(failed)?;
-        Ok(Box::new(opener.take(range.end - range.start)))
+        let unsealer = Unsealer::new(&header, chunks, name, key, range.start).map_err(failed)?;
+        Ok(Box::new(unsealer.take(range.end - range.start)))
     }
 
     /// Reads a whole file. One that is larger than `bytes_max` is damaged, and is not read to its end.

@@ -19,13 +19,14 @@ use std::path::Path;
 use rustix::fs::{Advice, fadvise};
 
 use super::mount::Mount;
-use crate::contents::{Contents, Item, JOURNAL_AND_FILE_SUFFIXES};
+use crate::contents::{Contents, Item};
 use crate::downloads::has_data;
 use crate::error::Result;
 use crate::progress::Progress;
 use crate::source::{Fetched, Source, split_off_damage};
+use crate::sqlite_files::JOURNAL_AND_FILE_SUFFIXES;
 use litefs_py_backup::read_block;
-use litefs_py_blocks::Content;
+use litefs_py_blocks::{Block, Content};
 use litefs_py_files::Entry;
 use litefs_py_store::beside;
 
@@ -68,9 +69,9 @@ impl<'a> Comparison<'a> {
             // The position of the mount's database at this path, if it has one.
             let live_position = mount.databases.get(path);
             match item {
-                Item::Database(_name, plan, _placeholder) => {
-                    // A database that is restored by itself, and not as part of a directory, is written even if it is
-                    // equal.
+                Item::Database(_, plan, _) => {
+                    // `plan.position` has the checksum of the database in the backup. A database that the user has named
+                    // by itself is written even if it is equal. One in a directory is written only if it differs.
                     let is_restored_alone = !contents.is_directory();
                     let differs =
                         live_position.is_none_or(|live| live.checksum != plan.position.checksum);
@@ -81,6 +82,7 @@ impl<'a> Comparison<'a> {
                 // The backup has an ordinary file here. SQLite has opened it since, which has made it a replicated
                 // database. The file is restored together with its WAL and its rollback journal, if the backup has them.
                 Item::Entry(entry) if live_position.is_some() && !entry.is_directory() => {
+                    // The suffixes are `-wal`, `-journal`, and an empty one for the file itself.
                     for suffix in JOURNAL_AND_FILE_SUFFIXES {
                         if let Some((related, _)) =
                             contents.items.get_key_value(&beside(path, suffix))
@@ -125,7 +127,7 @@ impl<'a> Comparison<'a> {
         // Usually the file must have no links but `names`. Links outside the restored path are accepted only if the file
         // has as many as in the backup, and its ctime shows that none was added or removed since.
         let has_only_these_names = live.nlink() == names.len() as u64;
-        // `hard_links` counts the names after the first.
+        // `extra_names` counts the hard links after the first.
         let has_links_of_backup =
             live.nlink() == u64::from(entry.extra_names) + 1 && ctime_ns(&live) == entry.ctime_ns;
         let has_right_links = has_only_these_names || has_links_of_backup;
@@ -142,14 +144,14 @@ impl<'a> Comparison<'a> {
         if let Some(is_equal) = self.is_equal_cache.get(&key) {
             return Ok(*is_equal);
         }
-        let is_equal = self.has_content(entry, &mount.absolute_path(names[0]), progress)?;
+        let is_equal = self.has_same_data(entry, &mount.absolute_path(names[0]), progress)?;
         self.is_equal_cache.insert(key, is_equal);
         Ok(is_equal)
     }
 
     /// Whether the file at the absolute path `live_path` has the data and the holes of `entry`, or the symbolic link
     /// there has its target. An unreadable file counts as different.
-    fn has_content(&self, entry: &Entry, live_path: &Path, progress: &Progress) -> Result<bool> {
+    fn has_same_data(&self, entry: &Entry, live_path: &Path, progress: &Progress) -> Result<bool> {
         let tree = self.contents.tree_copy()?;
         if !entry.is_file() {
             let target = tree.link_target(entry)?;
@@ -169,16 +171,9 @@ impl<'a> Comparison<'a> {
                 (Some(is_equal), _) => is_equal,
                 // The extent is stored in the tree.
                 (None, None) => tree.read(&extent)? == bytes,
-                // The extent is a part of a block, which has to be downloaded. The next extent may be in the same one.
+                // The extent is a part of a block. If the backup's block is damaged, the file counts as different.
                 (None, Some(block)) => {
-                    if last_block.as_ref().is_none_or(|content| content.sha256 != block.sha256) {
-                        last_block =
-                            match split_off_damage(read_block(&self.source.target, &block))? {
-                                Fetched::Intact(content) => Some(content),
-                                // The file then counts as different.
-                                Fetched::Damaged(_) => None,
-                            };
-                    }
+                    self.download_unless_cached(&block, &mut last_block)?;
                     last_block.as_ref().is_some_and(|content| extent.cut_from(content) == bytes)
                 }
             };
@@ -187,9 +182,21 @@ impl<'a> Comparison<'a> {
                 return Ok(false);
             }
             compared_up_to = extent.end();
+            // The caller adds the file to the progress when it is done. Until then, this shows how far it has come.
             progress.show_ahead(compared_up_to);
         }
         // The rest of the file has to be a hole too.
         Ok(!has_data(&file, compared_up_to..entry.size))
+    }
+
+    /// Puts the block into `cache`, or `None` if it is damaged. Consecutive extents often lie in the same block.
+    fn download_unless_cached(&self, block: &Block, cache: &mut Option<Content>) -> Result<()> {
+        if cache.as_ref().is_none_or(|content| content.sha256 != block.sha256) {
+            *cache = match split_off_damage(read_block(&self.source.target, block))? {
+                Fetched::Intact(content) => Some(content),
+                Fetched::Damaged(_) => None,
+            };
+        }
+        Ok(())
     }
 }

@@ -9,8 +9,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::mount::Mount;
-use crate::contents::{Contents, Item, JOURNAL_SUFFIXES};
+use crate::contents::{Contents, Item};
 use crate::error::{Damage, Result, cannot};
+use crate::sqlite_files::JOURNAL_SUFFIXES;
 use crate::workspace::remove;
 use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
 
@@ -82,11 +83,12 @@ impl ExtraFiles<'_> {
 
     /// Whether this path stays in any case, with everything below it.
     fn is_exempt(&self, path: &Path) -> bool {
-        // The directory of definitions describes the cluster's applications. They need it to run, however new it is.
-        self.skipped.contains_key(path)
+        // The cluster's applications need their definitions to run, even those that were added after the restored time.
+        let is_definition = path.starts_with(DEFINITIONS_DIRECTORY);
+        is_definition
+            || self.skipped.contains_key(path)
             || self.is_companion(path)
             || MOUNT_OWN_NAMES.iter().any(|name| path == Path::new(name))
-            || path.starts_with(DEFINITIONS_DIRECTORY)
     }
 
     /// Whether the backup proves that `child`, which is at `path` on the mount, did not exist in the restored state. It
@@ -95,11 +97,11 @@ impl ExtraFiles<'_> {
         let would_be_in_backup = if self.mount.databases.contains_key(path) {
             !self.mount.is_excluded(self.contents, path)
         } else {
-            // A backup has no sockets and pipes. Without the tree, its database of ordinary files, it has none of those.
+            // The backup keeps ordinary files in one database, the tree, and has none without it. It never has sockets and pipes.
             self.contents.tree.is_some() && (kind.is_dir() || kind.is_file() || kind.is_symlink())
         };
-        // The tree also has an empty placeholder file for each database, which looks like any other empty file. So
-        // `contents` leaves out each empty file whose name `backup.exclude` covered, even if it existed.
+        // For each database, the tree has an empty placeholder file. So an empty file in the tree at an excluded path may be
+        // the placeholder of an excluded database, and `contents` leaves it out. Its absence there proves nothing.
         let may_have_existed = self.contents.was_excluded(path)
             && child.metadata().is_ok_and(|file| file.is_file() && file.len() == 0);
         would_be_in_backup && !may_have_existed && !self.contents.items.contains_key(path)

@@ -11,7 +11,8 @@
 //! 4. It sets the owners, modes, times and extended attributes.
 //!
 //! The caller has also made an [`UndoBackup`] of the present data, so that another restore can undo this one. Programs
-//! may have written to a database since, so step 2 brings that backup up to date under the database's write lock.
+//! may have written to a database since, so step 2 brings that backup up to date under the database's write lock
+//! ([`UndoBackup::back_up_database`]).
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -26,10 +27,11 @@ use super::extra_files::ExtraFiles;
 use super::mount::Mount;
 use super::staging::{StagedFile, Staging};
 use super::undo_backup::{Coverage, UndoBackup};
-use crate::contents::{Contents, Item, JOURNAL_SUFFIXES};
+use crate::contents::{Contents, Item};
 use crate::error::{Damage, RestoreError, Result, cannot};
 use crate::outcome::Outcome;
 use crate::progress::{Progress, RestoreObserver};
+use crate::sqlite_files::JOURNAL_SUFFIXES;
 use crate::workspace::remove;
 use litefs_py_files::{
     Permissions, remove_other_xattrs, set_attributes, set_permissions, set_xattrs,
@@ -48,7 +50,7 @@ pub struct Installer<'a> {
     pub options: Options,
     pub observer: &'static dyn RestoreObserver,
     pub changes: &'a ChangeSet<'a>,
-    /// The paths whose backup is damaged. Whatever the mount has there stays.
+    /// The paths whose backup is damaged, each with the reason. Whatever the mount has there stays.
     pub skipped: &'a Damage,
 }
 
@@ -104,21 +106,20 @@ impl Installer<'_> {
     /// Writes the changed databases. It records in `outcome` the *position* (transaction id and checksum) that each
     /// restored database had before, if the undo backup has that state.
     fn write_databases(&self, progress: &Progress, outcome: &mut Outcome) -> Result<()> {
-        // Without an undo point, the path is new, or the backup has failed and the restore goes on without it.
+        // If the root is one existing database, its only undo backup is the one under its write lock. Any other root has
+        // been backed up as a whole, which has given `outcome.undo`, unless it is new or that backup has failed.
         let keeps_undo = self.undo_backup.is_one_database() || outcome.undo.is_some();
         for (path, item) in self.contents.items.iter().filter(|(path, _)| self.is_restored(path)) {
-            let undo_position = match (self.changes.databases.get(path.as_path()), item) {
-                (Some(copy), _) => {
-                    progress.show();
-                    let replaced_position = self.write_database(path, copy, keeps_undo)?;
-                    progress.add(item.bytes());
-                    replaced_position
-                }
+            let undo_position = if let Some(copy) = self.changes.databases.get(path.as_path()) {
+                progress.show();
+                let replaced_position = self.write_database(path, copy, keeps_undo)?;
+                progress.add(item.bytes());
+                replaced_position
+            } else if keeps_undo && matches!(item, Item::Database(..)) {
                 // The database already is in the restored state.
-                (None, Item::Database(..)) if keeps_undo => {
-                    position_of(&self.mount.absolute_path(path))
-                }
-                _ => None,
+                position_of(&self.mount.absolute_path(path))
+            } else {
+                None
             };
             if let Some(position) = undo_position {
                 outcome.undo_positions.insert(path.clone(), position);
@@ -200,8 +201,9 @@ impl Installer<'_> {
             // A program has created a database at the new path meanwhile.
             Some(_) if self.options.is_to_new_path => Err(RestoreError::Taken(live_path.clone())),
             Some(position) if keeps_undo => {
-                match self.undo_backup.cover_database(path, &position)? {
+                match self.undo_backup.back_up_database(path, &position)? {
                     Coverage::Covered => Ok(Some(position)),
+                    // The backup has failed, and the restore goes on without it.
                     Coverage::Waived => Ok(None),
                 }
             }
@@ -235,8 +237,10 @@ impl Installer<'_> {
         if !self.mount.config.has_files() {
             return Ok(());
         }
-        let exists = |path: &Path| !self.changes.absorbed.contains(path) && self.is_restored(path);
-        for (path, item) in self.contents.items.iter().rev().filter(|(path, _)| exists(path)) {
+        // An absorbed path is a `-wal` or `-journal` file of the backup whose content has gone into its database.
+        let has_file =
+            |path: &Path| !self.changes.absorbed.contains(path) && self.is_restored(path);
+        for (path, item) in self.contents.items.iter().rev().filter(|(path, _)| has_file(path)) {
             let live_path = self.mount.absolute_path(path);
             if let Some(entry) = item.entry() {
                 // The tree is the backup's database of all directories and files, and has their extended attributes.
@@ -247,7 +251,7 @@ impl Installer<'_> {
             }
             let result = match item {
                 Item::Entry(entry) => set_attributes(entry, &live_path),
-                Item::Database(_, _, Some(placeholder)) => {
+                Item::Database(_name, _plan, Some(placeholder)) => {
                     // The tree has a placeholder file for each database, with its owner and mode.
                     set_permissions(placeholder.permissions, &live_path)
                 }

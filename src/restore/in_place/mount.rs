@@ -6,9 +6,10 @@ use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use crate::contents::{Contents, database_name};
+use crate::contents::Contents;
 use crate::error::{NodeError, Result, cannot};
 use crate::outcome::UndoPoint;
+use crate::sqlite_files::database_name;
 use litefs_py_base::Position;
 use litefs_py_config::Config;
 use litefs_py_files::Permissions;

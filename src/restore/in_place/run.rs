@@ -1,16 +1,17 @@
 //! Drives a restore in place, which replaces a path on the live replicated mount by its state in the backup.
 //!
 //! 1. [`InPlace::prepare`] downloads what differs, while applications still run. The caller then stops them.
-//! 2. [`InPlace::run`] downloads what has changed since, backs up the present data, and *stages* the ordinary files: it
-//!    writes them to a hidden [`Staging`] directory on the mount.
+//! 2. [`InPlace::run`] downloads what has changed since, backs up the present data (the *undo backup*), and *stages* the
+//!    ordinary files: it writes them to a hidden [`Staging`] directory on the mount.
 //! 3. Only then does an [`Installer`] make the visible changes. It renames the staged files, and replaces each database in
-//!    one transaction, so that programs can keep it open.
+//!    one transaction, so that programs can keep it open. If the path is a single database, its undo backup is made only
+//!    now, under its write lock.
 //! 4. [`InPlace::differences`] verifies the result.
 //!
 //! There is one special case. A SQLite file that was copied onto the mount is an ordinary file until SQLite first uses
 //! it, and a replicated database from then on. So the backup may have an ordinary file, with a `-wal` or `-journal`
 //! file beside it, where the mount has a database. The path is then written as a database. The content of the two
-//! journals goes into that database, and they are not restored as files: they are *absorbed*.
+//! journals goes into that database. They are not restored as files, and neither is a `-shm` file: they are *absorbed*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -24,11 +25,12 @@ use super::install::Installer;
 use super::mount::{Mount, Undo};
 use super::staging::{StagedFile, Staging};
 use super::undo_backup::UndoBackup;
-use crate::contents::{Contents, Item, JOURNAL_AND_FILE_SUFFIXES, JOURNAL_SUFFIXES};
+use crate::contents::{Contents, Item};
 use crate::downloads::Downloads;
 use crate::error::{RestoreError, Result, cannot};
 use crate::outcome::Outcome;
 use crate::source::Source;
+use crate::sqlite_files::{JOURNAL_AND_FILE_SUFFIXES, JOURNAL_SUFFIXES};
 use crate::workspace::{Workspace, name_for, remove};
 use litefs_py_backup::check_room;
 use litefs_py_files::{can_set_owner, set_attributes, set_xattrs};
@@ -73,15 +75,16 @@ impl<'a> InPlace<'a> {
     }
 
     /// Carries out the restore. `mount` must be a fresh description of the mount, because programs have written during
-    /// the download. `undo` backs up the present data, so that another restore can undo this one.
+    /// the download. `node` makes the undo backup, so that another restore can undo this one.
     ///
     /// Every error but [`RestoreError::Incomplete`] leaves the mount as it was.
-    pub fn run(&mut self, mount: &Mount, undo: &dyn Undo, options: Options) -> Result<Outcome> {
+    pub fn run(&mut self, mount: &Mount, node: &dyn Undo, options: Options) -> Result<Outcome> {
         // Download and plan the changes, and check that they are possible.
         let changed = self.fetch_changed(mount)?;
         let contents = self.contents;
         let observer = self.source.observer;
         let changes = self.plan_changes(mount, &changed)?;
+        // No program depends on a new path yet, so its owners may differ from the original ones.
         if !options.is_to_new_path {
             self.check_owners(mount, &changes)?;
         }
@@ -101,19 +104,20 @@ impl<'a> InPlace<'a> {
             return Ok(outcome);
         }
 
-        // Back up the present data, and stage the files. Nothing visible changes before `installer.run`.
+        // Back up the present data, unless it is a single database, and stage the files. Nothing visible changes before
+        // `installer.run`.
         let changes = &changes;
         let undo_backup =
-            &UndoBackup { contents, mount, node: undo, options, observer, changes, skipped };
-        outcome.undo = undo_backup.cover_root()?;
+            &UndoBackup { contents, mount, node, options, observer, changes, skipped };
+        outcome.undo = undo_backup.back_up_root()?;
         let files = self.stage(changes, &mut staging)?;
         let installer =
             Installer { contents, mount, undo_backup, options, observer, changes, skipped };
         installer.check_for_obstacles()?;
         match installer.run(staging, &files, &mut outcome) {
             Ok(()) => Ok(outcome),
-            // A single database is backed up only by the installer, under its write lock. That has failed, or its new name
-            // was taken. Both are noticed before anything is written, so the restore is not incomplete.
+            // The undo backup of a single database has failed, or its new name was taken. Both are noticed before anything is
+            // written, so the restore is not incomplete.
             Err(error @ (RestoreError::NoUndo { .. } | RestoreError::Taken(_)))
                 if !contents.is_directory() =>
             {
@@ -169,9 +173,9 @@ impl<'a> InPlace<'a> {
             return Err(RestoreError::NoDirectory(mount.absolute_path(path)));
         }
         let mut changed = self.comparison.changed(mount)?;
-        // Only the downloads go into the workspace.
-        let other_bytes_on_disk = 0;
-        self.downloads.fetch(|path| changed.contains(path), other_bytes_on_disk)?;
+        // The workspace's disk needs room for the downloads, and for nothing else.
+        let extra_room_bytes = 0;
+        self.downloads.fetch(|path| changed.contains(path), extra_room_bytes)?;
         changed.retain(|path| !self.downloads.skipped.contains_key(*path));
         Ok(changed)
     }
@@ -211,6 +215,7 @@ impl<'a> InPlace<'a> {
                     && !changes.absorbed.contains(*path)
             });
             if !names.is_empty() {
+                // The tree is the backup's database of ordinary files. It lists the ranges (extents) that have data.
                 let extents = self.contents.tree_copy()?.extents(entry)?;
                 changes.file_bytes += extents.iter().map(|extent| extent.len).sum::<u64>();
                 changes.files.push((entry, names));
@@ -249,6 +254,7 @@ impl<'a> InPlace<'a> {
             .and_then(|()| fs::create_dir(&directory))
             .map_err(cannot("make", &directory))?;
         let copy = directory.join("database");
+        // The suffixes are `-wal`, `-journal`, and an empty one for the file itself.
         for suffix in JOURNAL_AND_FILE_SUFFIXES {
             let path = beside(path, suffix);
             if let Some(entry) = self.contents.file(&path) {

@@ -14,10 +14,11 @@ use std::path::Path;
 use super::changes::{ChangeSet, Options};
 use super::extra_files::ExtraFiles;
 use super::mount::{Mount, Undo};
-use crate::contents::{Contents, Item, database_name};
+use crate::contents::{Contents, Item};
 use crate::error::{Damage, NodeError, RestoreError, Result};
 use crate::outcome::UndoPoint;
 use crate::progress::RestoreObserver;
+use crate::sqlite_files::database_name;
 
 /// Whether the undo backup has the present state of a database.
 pub enum Coverage {
@@ -43,7 +44,7 @@ pub struct UndoBackup<'a> {
 impl UndoBackup<'_> {
     /// Backs up the root before the first change, and returns the restore point that has it. There is none if the root is
     /// one database or does not exist, or if the backup has failed and the restore goes on regardless.
-    pub fn cover_root(&self) -> Result<Option<UndoPoint>> {
+    pub fn back_up_root(&self) -> Result<Option<UndoPoint>> {
         let root = &self.contents.root;
         if self.is_one_database() || self.mount.metadata(root).is_none() {
             return Ok(None);
@@ -57,10 +58,10 @@ impl UndoBackup<'_> {
 
     /// Makes sure that the undo backup has the database at `path` as of `position`, its transaction id and checksum. The
     /// caller holds its write lock.
-    pub fn cover_database(&self, path: &Path, position: &str) -> Result<Coverage> {
+    pub fn back_up_database(&self, path: &Path, position: &str) -> Result<Coverage> {
         let is_excluded =
             database_name(path).is_some_and(|name| self.mount.config.backup.excludes(&name));
-        // `mount.databases` has the positions from before `cover_root`.
+        // `mount.databases` has the positions from before `back_up_root`.
         let is_unchanged =
             self.mount.databases.get(path).is_some_and(|earlier| earlier.to_string() == position);
         let backed_up = if is_excluded {
@@ -74,7 +75,7 @@ impl UndoBackup<'_> {
         match backed_up {
             Ok(()) => Ok(Coverage::Covered),
             // In the restore of a directory, the ordinary files are replaced by now, and stopping would leave a mixture
-            // of two states. Only what was written since `cover_root` has no backup.
+            // of two states. Only what was written since `back_up_root` has no backup.
             Err(error) if self.contents.is_directory() => {
                 let path = path.display();
                 self.observer.warn(&format!(
