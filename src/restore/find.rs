@@ -3,9 +3,10 @@
 
 use std::path::Path;
 
-use super::contents::{Contents, database_name};
+use super::contents::Contents;
 use super::error::{RestoreError, Result};
 use super::source::Source;
+use super::sqlite_files::database_name;
 use super::workspace::Workspace;
 use litefs_py_backup::{BackupError, Wanted};
 use litefs_py_base::DatabaseName;

@@ -8,14 +8,14 @@
 //! - An *incarnation* is one life of a database name, from its creation to its deletion.
 //! - A *slot* is the numbered directory that holds the files of a database.
 //! - The *metadata file* in it names the last transaction that is durable without the Raft log. A *pinned file* beside
-//!   it holds durable pages that the database file still lacks.
+//!   it holds durable pages that the database file still lacks. [`Checkpoints`] writes both.
 //! - The WAL's *tail* consists of the *pending commits*, which are in the WAL before the cluster has accepted them.
 //!
 //! A transaction is *committed* once the Raft log has it, and *visible* once a new reader sees it. The two differ only
 //! between a local writer's COMMIT and that writer's update of the wal-index. The last committed one is the *head*.
 
 use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::apply::append::Appender;
@@ -24,15 +24,12 @@ use super::apply::file_writer::FileWriter;
 use super::apply::in_place::InPlaceApplier;
 use super::apply::install_snapshot::SnapshotInstaller;
 use super::apply::rollback_overlay::RollbackOverlay;
-use super::changed_pages::PageWatches;
 use super::checkpoint::Checkpoints;
-use super::checksum_file::{self, ChecksumFile};
-use super::checksums::{ChecksumTable, PageChanges};
+use super::checksums::PageChanges;
 use super::commit_time::CommitTime;
-use super::error::{StoreError, io_at};
+use super::error::StoreError;
 use super::file_handles::FileHandles;
-use super::files::bytes::file_len;
-use super::files::open_files::{self, ClosedFiles, OpenFiles};
+use super::files::open_files::OpenFiles;
 use super::history::History;
 use super::journal_choice::JournalChoice;
 use super::live_wal::LiveWal;
@@ -44,9 +41,9 @@ use super::ports::DaemonServices;
 use super::read::point::CommittedPages;
 use super::read::reader::Readers;
 use super::read::scrub::Scrubber;
-use super::restart::{AppliedState, RestartState};
+use super::restart::RestartState;
 use super::rollback_journal::RollbackJournal;
-use super::state::{HistoryPoint, HistoryState};
+use super::state::HistoryState;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, JournalMode, Position};
 use litefs_py_logic::sqlite::WalTip;
 
@@ -83,8 +80,8 @@ pub struct Sizes {
 ///
 /// # Invariants
 ///
-/// - The database file holds only committed pages. Uncommitted ones are in the [`RollbackOverlay`], in the WAL beyond
-///   its end, or in the WAL's tail.
+/// - The database file holds only committed pages. Uncommitted ones are in the [`RollbackOverlay`], in frames that the
+///   wal-index does not have yet, or in the pending commits.
 /// - The visible position is the committed one, or one local transaction behind it. No other transaction is accepted
 ///   until that one is visible.
 /// - The checksums of the pages add up to that of the committed position, except while the Raft log has yet to complete
@@ -93,107 +90,43 @@ pub struct Sizes {
 /// - The caller holds the WAL write lock when it appends to the WAL, and the database exclusively when it applies a
 ///   transaction to the database file.
 pub struct Database {
-    /// The number of the slot.
-    id: u64,
+    slot: u64,
     location: Arc<Location>,
     handles: Arc<FileHandles>,
     journal: RollbackJournal,
-    ports: Arc<DaemonServices>,
+    services: Arc<DaemonServices>,
     history: Arc<History>,
-    choice: Arc<JournalChoice>,
+    journal_choice: Arc<JournalChoice>,
     restart: RestartState,
     overlay: RollbackOverlay,
     checkpoints: Checkpoints,
 }
 
 impl Database {
-    /// Opens the database in the slot `id` at the state that `metadata` names, and loads or computes its checksums. The
-    /// files stay closed until they are needed. Its first wal-index will be the file `shm-<generation>`.
-    pub(super) fn open(
-        id: u64,
-        directory: &Path,
-        generation: u64,
-        metadata: DatabaseMetadata,
-    ) -> Result<Self, StoreError> {
-        Self::open_at(id, directory, generation, metadata, None)
-    }
-
-    /// Like [`Self::open`]. `applied` is set if the previous daemon closed the file at a later state than `metadata`.
-    pub(super) fn open_at(
-        id: u64,
-        directory: &Path,
-        generation: u64,
-        metadata: DatabaseMetadata,
-        applied: Option<AppliedState>,
-    ) -> Result<Self, StoreError> {
-        // Find the last transaction that the database file has.
-        let durable_head = HistoryPoint {
-            entry: metadata.applied,
-            position: metadata.position,
-            pages: metadata.pages,
-            tip: None,
-        };
-        let (incarnation, page_size, head) = match applied {
-            Some(applied) => (applied.incarnation, applied.page_size, applied.head),
-            None => (metadata.incarnation, metadata.page_size, durable_head),
-        };
-        let path = directory.join("database");
-        let main = open_files::open(&path)?;
-        // Pages beyond the size at that transaction belong to later ones, which the Raft log will replay.
-        let len = u64::from(page_size) * u64::from(head.pages);
-        if file_len(&main, &path)? > len {
-            main.set_len(len).map_err(io_at("truncating", &path))?;
-        }
-
-        // A large database has its page checksums in a file. Otherwise all pages are read.
-        let loaded = checksum_file::load(directory, page_size, head.pages);
-        let checksums_from_file = loaded.is_some();
-        let table = match loaded {
-            Some(table) => table,
-            None => ChecksumTable::scan(&main, page_size, head.pages)
-                .map_err(io_at("computing the checksums of", &path))?,
-        };
-        let mode = open_files::journal_mode(&main).map_err(io_at("reading", &path))?;
-        let closed = ClosedFiles { mode, len: file_len(&main, &path)? };
-        let sums = if checksums_from_file { ChecksumFile::Closed } else { ChecksumFile::Missing };
-        let location = Location::new(metadata.name.clone(), directory);
-        let state = HistoryState {
-            table,
-            sums,
-            checksums_from_file,
-            incarnation,
-            head,
-            visible: head,
-            tail: None,
-            withdrawn_group: None,
-            // A database that has never had a commit has nothing to replay or to verify.
-            recovering: incarnation.is_some(),
-            watches: PageWatches::default(),
-            metadata,
-        };
-        Ok(Self::new(id, FileHandles::closed(location, closed, generation), state))
-    }
-
     /// Builds the parts, each from those before it.
-    pub(super) fn new(id: u64, handles: FileHandles, state: HistoryState) -> Self {
+    pub(super) fn new(slot: u64, handles: FileHandles, state: HistoryState) -> Self {
         let location = Arc::clone(handles.location());
         let handles = Arc::new(handles);
         let journal = RollbackJournal::new(location.clone());
-        let ports = Arc::new(DaemonServices::new(location.clone()));
+        let services = Arc::new(DaemonServices::new(location.clone()));
         let history = Arc::new(History::new(handles.clone(), state));
-        let choice = Arc::new(JournalChoice::new(handles.clone(), history.clone()));
+        let journal_choice = Arc::new(JournalChoice::new(handles.clone(), history.clone()));
         let restart = RestartState::new(handles.clone(), history.clone());
-        let overlay = RollbackOverlay::new(handles.clone(), ports.clone(), history.clone());
-        let checkpoints =
-            Checkpoints::new(handles.clone(), ports.clone(), history.clone(), choice.clone());
+        let overlay = RollbackOverlay::new(handles.clone(), services.clone(), history.clone());
+        let checkpoints = Checkpoints::new(
+            handles.clone(),
+            services.clone(),
+            history.clone(),
+            journal_choice.clone(),
+        );
         Self {
-            id,
+            slot,
             location,
             handles,
             journal,
-            ports,
+            services,
             history,
-            choice,
+            journal_choice,
             restart,
             overlay,
             checkpoints,
@@ -211,8 +144,9 @@ impl Database {
     }
 
     /// The connections to the daemon's lock table, the kernel's cache of the mount, and the Raft log.
+    // RENAME services -> services
     pub fn ports(&self) -> &DaemonServices {
-        &self.ports
+        &self.services
     }
 
     /// The committed and the visible position, with the page checksums.
@@ -222,7 +156,7 @@ impl Database {
 
     /// The journal mode that this node's programs have chosen.
     pub fn journal_choice(&self) -> &JournalChoice {
-        &self.choice
+        &self.journal_choice
     }
 
     /// The state that is handed to the next daemon when this one restarts.
@@ -252,7 +186,7 @@ impl Database {
 
     /// Writes committed pages into the database file.
     pub fn file_writer(&self) -> FileWriter<'_> {
-        FileWriter::new(&self.handles, &self.ports, &self.history)
+        FileWriter::new(&self.handles, &self.services, &self.history)
     }
 
     /// Keeps the wal-index up to date for an application with `locking_mode=EXCLUSIVE`, which does not do so itself.
@@ -261,6 +195,7 @@ impl Database {
     }
 
     /// Reads and undoes the pending commits.
+    // RENAME tail -> pending_frames
     pub fn tail(&self) -> PendingFrames<'_> {
         PendingFrames::new(&self.handles, &self.history)
     }
@@ -291,7 +226,7 @@ impl Database {
     /// The number of the database's slot. No other database gets it while the daemon runs, so the kernel never shows
     /// the pages of a deleted database as those of a new one.
     pub fn slot(&self) -> u64 {
-        self.id
+        self.slot
     }
 
     pub fn name(&self) -> &DatabaseName {
@@ -314,7 +249,8 @@ impl Database {
     }
 
     /// The position of the last committed transaction, on which the next one builds. It is ahead of
-    /// [`History::position`] while a local writer has not made its transaction visible yet.
+    /// [`Self::position`] while a local writer has not made its transaction visible yet.
+    // RENAME head -> committed_position
     pub fn head(&self) -> Position {
         self.history.head_position()
     }
@@ -349,7 +285,7 @@ impl Database {
 
     /// The journal mode in which this node uses the database.
     pub fn journal_mode(&self) -> Result<JournalMode, StoreError> {
-        self.choice.journal_mode()
+        self.journal_choice.journal_mode()
     }
 
     /// Appends a transaction to the WAL of a database in WAL mode. New readers see it when this returns, so whoever has

@@ -5,13 +5,14 @@
 //! node. That node remembers the choice, and patches the header when programs read it through the FUSE mount. The code
 //! that serves their requests sets the flags of [`JournalChoice`], and the rest of this crate asks it for the mode.
 //!
-//! Three flags override the header. The first one that is set decides ([`JournalChoice::journal_mode`]):
+//! Three flags decide in which mode the daemon treats the database. The first one that is set wins
+//! ([`JournalChoice::journal_mode`]), and with none, the header does. Only the first changes what programs read.
 //!
-//! | The WAL is | Mode | When |
+//! | Flag | Mode | When |
 //! |---|---|---|
-//! | *left* | rollback journal | A program has switched WAL mode off. This lasts across restarts. |
-//! | *suspended* | rollback journal | One program reads the file without the WAL, until it releases its lock. |
-//! | *shown* | WAL | The mount lists a `-wal` file, which SQLite uses whatever the header says. |
+//! | `has_left_wal_mode` | rollback journal | A program has switched WAL mode off. This lasts across restarts. |
+//! | `wal_suspended` | rollback journal | A program is in the middle of a switch, in either direction. |
+//! | `wal_shown` | WAL | The mount lists a `-wal` file, which SQLite uses whatever the header says. |
 //!
 //! # Rules
 //!
@@ -50,7 +51,7 @@ pub struct JournalChoice {
     history: Arc<History>,
     /// Whether programs of this node use a rollback journal, though the file says WAL.
     wal_left: AtomicBool,
-    /// Whether the WAL is suspended for the moment ([`Self::set_wal_suspended`]), though the file says WAL.
+    /// Whether a switch of the journal mode is under way ([`Self::set_wal_suspended`]).
     wal_suspended: AtomicBool,
     /// Whether the mount shows a `-wal` file to programs of this node, whatever the header says.
     wal_shown: AtomicBool,
@@ -71,22 +72,25 @@ impl JournalChoice {
     }
 
     /// Whether programs of this node use a rollback journal, though the file says WAL.
+    // RENAME is_wal_left -> has_left_wal_mode
     pub fn is_wal_left(&self) -> bool {
         self.wal_left.load(Ordering::Acquire)
     }
 
     /// Sets whether programs of this node have left WAL mode. [`Self::save`] writes that to disk.
+    // RENAME set_wal_left -> set_left_wal_mode
     pub fn set_wal_left(&self, left: bool) {
         self.wal_left.store(left, Ordering::Release);
     }
 
-    /// Sets whether the WAL is suspended. That begins when a program removes the WAL, or writes WAL mode into the
-    /// header. It ends when that program releases its lock on the database. The WAL is empty meanwhile.
+    /// Sets whether a program uses the file without the WAL for the moment, although the header says WAL mode. That begins
+    /// when it removes the WAL, or when it writes WAL mode into the header, which it still does with a rollback journal. It
+    /// ends when that program releases its lock on the database. The WAL is empty meanwhile.
     pub fn set_wal_suspended(&self, is_suspended: bool) {
         self.wal_suspended.store(is_suspended, Ordering::Release);
     }
 
-    /// Whether the WAL was left or is suspended, so that this node uses a rollback journal though the file says WAL.
+    /// Whether this node uses a rollback journal though the file says WAL, because of either of the first two flags.
     pub fn overrides_to_rollback(&self) -> bool {
         self.is_wal_left() || self.wal_suspended.load(Ordering::Acquire)
     }
@@ -164,10 +168,10 @@ impl JournalChoice {
 
     /// Drops the header from the kernel's cache if this node has left WAL mode. Programs then see a change counter that
     /// moves with every transaction, whether it wrote the first page or not.
-    pub(crate) fn invalidate_header(&self, ports: &DaemonServices) {
+    pub(crate) fn invalidate_header(&self, services: &DaemonServices) {
         if self.is_wal_left() {
             // The kernel drops the whole page of its cache that has this byte.
-            ports.cache().invalidate(0, 1);
+            services.cache().invalidate(0, 1);
         }
     }
 }

@@ -12,7 +12,7 @@
 //! |---|---|
 //! | [`directory`] | [`Store`] has all databases of a node, and those that it has set aside for the operator. |
 //! | `database` | [`Database`] is one database, and owns the parts below. |
-//! | `location`, `ports` | Its name and directory, and what it needs from the mount and the Raft log ([`DaemonServices`]) |
+//! | `location`, `services` | Its name and directory, and what it needs from the mount and the Raft log ([`DaemonServices`]) |
 //! | `file_handles`, `live_wal` | [`FileHandles`] opens its files, and [`LiveWal`] works on the wal-index. |
 //! | `history`, `state`, `metadata` | Its positions, in memory ([`History`]) and on disk |
 //! | `checksums`, `checksum_file` | The checksum of every page |
@@ -75,6 +75,7 @@ mod live_wal;
 mod location;
 mod lock_cache;
 mod metadata;
+mod open;
 mod own;
 mod pending_frames;
 mod ports;
@@ -85,6 +86,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod waiting;
+mod writer_flags;
 
 pub use apply::exclusive_use::ExclusiveUse;
 pub use apply::file_writer::FileWriter;
@@ -116,7 +118,7 @@ pub use files::page_file::PageFile;
 pub use files::restart_file::InheritedRestartState;
 pub use history::History;
 pub use journal_choice::JournalChoice;
-pub use live_wal::{LiveWal, WalWriterState};
+pub use live_wal::LiveWal;
 pub use lock_cache::{LockCache, LockCacheFiles, SharedTxids};
 pub use metadata::DatabaseMetadata;
 pub use own::{OwnConnection, OwnPages, OwnTransaction};
@@ -129,6 +131,7 @@ pub use read::{Image, IncrementalRead, ScrubFindings, Snapshot};
 pub use restart::RestartState;
 pub use rollback_journal::RollbackJournal;
 pub use state::{TailStage, WalTail};
+pub use writer_flags::WalWriterState;
 
 /// A callback that gets the bytes that are done so far, and the total. If it returns an error, the work ends.
 pub type Progress<'a> = &'a dyn Fn(u64, u64) -> std::io::Result<()>;

@@ -4,16 +4,11 @@
 //! SQLite's protocol for the wal-index (wal.c) like one more connection, and [`LiveWal`] has the steps of that
 //! protocol. The *live* header is the one that is in shared memory at this moment. A *tip* ([`WalTip`]) is the last
 //! frame of a transaction, with the WAL's salts. The *WAL write lock* is byte 120 of the wal-index, in the daemon's
-//! lock table. As in SQLite, a frame is *backfilled* once a checkpoint has copied it into the database file. Before
-//! that it can be *shown*: the FUSE mount answers reads of the database file with its page, so that `cp` gets it too.
-//!
-//! The daemon also exchanges two flag words with the project's *native library*, which its Python packages load into
-//! SQLite. With that library, writers queue for the lock, and their commits form a *group* that is replicated as one
-//! Raft log entry. Each writer waits for the *verdict*, the Raft log's acceptance or refusal of its commit, only after
-//! it has released the lock, so that the next writer can join the group.
+//! lock table. As in SQLite, a frame is *backfilled* once a checkpoint has copied it into the database file.
+
+mod shown;
 
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use super::error::{StoreError, io_at};
@@ -21,7 +16,6 @@ use super::file_handles::FileHandles;
 use super::files::shm::ShmView;
 use super::location::Location;
 use super::ports::{APPLIER_LOCK_OWNER, DaemonServices};
-use crate::files::shown_frames::PageRanges;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_logic::sqlite::index_header::READ_MARK_NOT_USED;
 use litefs_py_logic::sqlite::locks::{READ0, READERS};
@@ -32,26 +26,6 @@ use litefs_py_logic::sqlite::{
 
 /// How long to wait for a writer that is between the two copies of the wal-index header.
 const HEADER_TIMEOUT: Duration = Duration::from_millis(20);
-
-/// The indexes of the words at bytes 120 and 124 of the wal-index. SQLite only locks these bytes, so the native library
-/// can keep flags in them (`src/native/library.h`).
-const QUEUE_WORD: usize = 30;
-const GROUP_WORD: usize = 31;
-/// The bit of [`QUEUE_WORD`] that the library sets while writers are queuing.
-const HAS_WAITERS: u32 = 1;
-/// The bit of [`GROUP_WORD`] by which the holder of the write lock promises to wait for its verdict.
-const WRITER_AWAITS_VERDICT: u32 = 1;
-/// The bit of [`GROUP_WORD`] that the daemon sets while the WAL ends with a group that has no verdict yet.
-const HAS_GROUP: u32 = 2;
-
-/// The flags that the native library has set for the connection that holds the write lock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WalWriterState {
-    /// Whether that connection will wait for the verdict on its commit after it has released the lock.
-    pub awaits_verdict: bool,
-    /// Whether other writers are queuing for the lock.
-    pub has_waiters: bool,
-}
 
 /// Access to the WAL and the wal-index of one database. Applications change both without telling the daemon, so this
 /// type caches nothing.
@@ -110,42 +84,6 @@ impl<'a> LiveWal<'a> {
         }
     }
 
-    /// Reads the native library's flags for the present writer. Returns `None` if the wal-index cannot be read.
-    pub fn writer(&self) -> Option<WalWriterState> {
-        let view = self.header_view().ok()?;
-        Some(WalWriterState {
-            awaits_verdict: view.load(0, GROUP_WORD) & WRITER_AWAITS_VERDICT != 0,
-            has_waiters: view.load(0, QUEUE_WORD) & HAS_WAITERS != 0,
-        })
-    }
-
-    /// Prepares [`GROUP_WORD`] for a new holder of the write lock. This clears [`WRITER_AWAITS_VERDICT`], which a holder
-    /// that died may have left set, and sets [`HAS_GROUP`] to `has_group`.
-    ///
-    /// # Errors
-    /// The wal-index cannot be mapped.
-    pub fn begin_writer(&self, has_group: bool) -> Result<(), StoreError> {
-        let view = self.header_view()?;
-        let word = if has_group { HAS_GROUP } else { 0 };
-        // Without FUSE passthrough, even a store of the same value would make the kernel write the page back.
-        if view.load(0, GROUP_WORD) != word {
-            view.store(0, GROUP_WORD, word);
-        }
-        Ok(())
-    }
-
-    /// Tells the holder of the write lock whether the WAL ends with a group. Errors are ignored, because the wal-index
-    /// is always mapped while a connection holds that lock.
-    pub fn announce_group(&self, has_group: bool) {
-        let Ok(view) = self.header_view() else { return };
-        let Some(word) = view.word(0, GROUP_WORD) else { return };
-        if has_group {
-            word.fetch_or(HAS_GROUP, SeqCst);
-        } else {
-            word.fetch_and(!HAS_GROUP, SeqCst);
-        }
-    }
-
     /// Returns the end of the WAL, or `None` if it has no committed frame.
     pub(crate) fn tip(&self) -> Result<Option<WalTip>, StoreError> {
         let view = self.header_view()?;
@@ -153,6 +91,7 @@ impl<'a> LiveWal<'a> {
     }
 
     /// The number of committed frames in the WAL, and how many of them are in the database file.
+    // RENAME backfill -> frames_and_backfilled
     pub fn backfill(&self) -> Result<(u32, u32), StoreError> {
         if !self.handles.is_open() {
             return Ok((0, 0));
@@ -161,38 +100,6 @@ impl<'a> LiveWal<'a> {
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
         let frames = wal_index::read_header(&view).map_or(0, |header| header.max_frame);
         Ok((frames, info.backfill.min(frames)))
-    }
-
-    /// Whether a program that reads only the database file gets all frames, because each is backfilled or shown.
-    pub fn is_all_shown(&self) -> Result<bool, StoreError> {
-        let (frames, backfilled) = self.backfill()?;
-        Ok(frames <= backfilled || frames <= self.handles.files()?.shown_frames().last_frame)
-    }
-
-    /// Shows the frames that are not backfilled, so that a copy of the database file alone is complete. Returns the last
-    /// frame and the byte ranges of the file whose content has changed, or `None` if all frames are backfilled.
-    ///
-    /// The caller keeps checkpoints away, so only a WAL that is completely backfilled can be restarted meanwhile.
-    pub(crate) fn show_frames(&self) -> Result<Option<(u32, PageRanges)>, StoreError> {
-        let view = self.header_view()?;
-        let earlier = self.header_without_lock(&view)?;
-        let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
-        let live = self.header_without_lock(&view)?;
-        // If the WAL was restarted between the two reads of the header, `backfill` may belong to the old one.
-        let copied = if live.salts == earlier.salts { info.backfill } else { 0 };
-        if live.max_frame <= copied {
-            return Ok(None);
-        }
-        let view = self.view()?;
-        let files = self.handles.files()?;
-        // Look up the page of each frame that is neither backfilled nor shown yet.
-        let first = copied.max(files.shown_frames().last_frame) + 1;
-        let frames = (first..=live.max_frame)
-            .map(|frame| Ok((frame, wal_index::frame_page(&view, frame)?)))
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|e| self.location.index_error(e))?;
-        let changed_ranges = files.shown.write().add(&frames, live.page_size, live.pages);
-        Ok(Some((live.max_frame, changed_ranges)))
     }
 
     fn is_backfilled(&self, view: &ShmView, live: &IndexHeader) -> Result<bool, StoreError> {
@@ -260,7 +167,7 @@ impl<'a> LiveWal<'a> {
     ///
     /// A read mark tells which frames of the WAL a reader needs. If no mark names the end of the WAL, a reader must
     /// first set one, under the lock of that mark (`walTryBeginRead`). That costs two more FUSE requests for the first
-    /// read transaction after every commit. The daemon keeps these locks itself, so it can set the mark without one.
+    /// read transaction after every commit. The daemon has the lock table itself, so it can set the mark without a request.
     ///
     /// `next_end` is the last frame of a commit that its writer is about to make visible. Readers ignore the mark until
     /// then. `is_free` says whether nobody holds the lock of a mark. The caller makes sure that nobody is granted such
@@ -310,10 +217,11 @@ impl<'a> LiveWal<'a> {
 
     /// Empties the WAL before the file is changed in place. Otherwise readers would see the WAL's
     /// frames instead of the new pages.
-    pub(crate) fn empty(&self, ports: &DaemonServices) -> Result<(), StoreError> {
+    // RENAME empty -> restart_if_has_frames
+    pub(crate) fn empty(&self, services: &DaemonServices) -> Result<(), StoreError> {
         let view = self.view()?;
         let live = self.live_header(&view)?;
-        if live.max_frame == 0 || self.try_restart(&view, &live, ports)? {
+        if live.max_frame == 0 || self.try_restart(&view, &live, services)? {
             Ok(())
         } else {
             let reason = "its WAL holds frames that are not in the file, or that readers need";
@@ -327,12 +235,13 @@ impl<'a> LiveWal<'a> {
         &self,
         view: &ShmView,
         live: &IndexHeader,
-        ports: &DaemonServices,
+        services: &DaemonServices,
     ) -> Result<bool, StoreError> {
+        // This first test saves the locks. It is repeated below, when they keep checkpoints and readers out.
         if !self.is_backfilled(view, live)? {
             return Ok(false);
         }
-        let locks = ports.locks();
+        let locks = services.locks();
         let lock = |range, kind| locks.lock(APPLIER_LOCK_OWNER, LockFile::Shm, range, kind);
         let file_readers = ByteRange { start: READ0, end: READ0 };
         let wal_readers = ByteRange { start: READ0 + 1, end: READ0 + READERS as u64 - 1 };

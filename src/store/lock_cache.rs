@@ -14,11 +14,14 @@ use std::sync::atomic::AtomicU32;
 
 use super::error::{StoreError, io_at};
 use super::files::bytes::remove_if_there;
-use super::files::shm::{LOCK_CACHE, Shm, ShmView};
+use super::files::shm::{Shm, ShmView};
 use super::location::Location;
 use litefs_py_base::Txid;
 use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::locks::READERS;
+
+/// The names of the files with cached locks begin with this.
+pub const LOCK_CACHE_PREFIX: &str = "locks-";
 
 // A lock cache is an array of 32-bit words. It begins with one word for the lock of each WAL read mark. These are the
 // indexes of the words that follow.
@@ -101,7 +104,7 @@ impl<'a> LockCacheFiles<'a> {
     }
 
     fn path(&self, handle: u64, owner: u64) -> PathBuf {
-        self.location.directory().join(format!("{LOCK_CACHE}{handle}-{owner}"))
+        self.location.directory().join(format!("{LOCK_CACHE_PREFIX}{handle}-{owner}"))
     }
 
     /// Creates a lock cache. Also returns its file, which the caller passes to the kernel.
@@ -118,7 +121,7 @@ impl<'a> LockCacheFiles<'a> {
         let directory = self.location.directory();
         let mut caches = Vec::new();
         let parse = |name: &str| {
-            let (handle, owner) = name.strip_prefix(LOCK_CACHE)?.split_once('-')?;
+            let (handle, owner) = name.strip_prefix(LOCK_CACHE_PREFIX)?.split_once('-')?;
             handle.parse().ok().zip(owner.parse().ok())
         };
         for entry in fs::read_dir(&directory).map_err(io_at("listing", &directory))? {

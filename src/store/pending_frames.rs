@@ -1,13 +1,14 @@
-//! Reads, preserves and undoes the *pending commits* of a database, which are in its WAL before a quorum has them.
+//! Reads, preserves and undoes the *tail* of a database's WAL: the commits that are in it before a quorum has them.
 //!
 //! Normally a commit reaches the WAL only after the Raft log has accepted it. With `--write-behind=all`, or in a
-//! *group* of queuing writers that share one log entry, it is written first. The frames of these commits are the WAL's
-//! *tail*. They follow `base_frame`, the last committed frame, and end at a *tip* ([`WalTip`]).
+//! *group* of queuing writers that share one log entry, it is written first, and is *pending*. The tail follows
+//! `base_frame`, the last committed frame, and ends at a *tip* ([`WalTip`]). One of three things happens to it:
 //!
-//! The code that replicates them collects them for a log entry with [`PendingFrames::latest_frames`]. If the Raft log refuses
-//! them, [`PendingFrames::set_aside`] saves a copy of the database for the operator in the directory `aside`, and
-//! [`PendingFrames::undo`] restores the committed pages. A group that was undone is called *withdrawn*. A tail is
-//! *overdue* if it has waited too long for a quorum to answer at all.
+//! - It is proposed to the Raft log, for which [`PendingFrames::latest_frames`] collects its pages.
+//! - No quorum answers for too long. [`PendingFrames::mark_overdue`] then protects it against a power loss.
+//! - It is refused, and [`PendingFrames::undo`] restores the committed pages. With write-behind, its COMMITs have
+//!   returned, so [`PendingFrames::set_aside`] first saves a copy for the operator. A group's writers and readers are
+//!   still waiting, so its frames are remembered for them, as the *withdrawn group*.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -15,7 +16,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use super::directory::{OVERDUE_MARKER, copy_aside};
+use super::directory::{OVERDUE_MARKER, copy_aside_pending_commits};
 use super::error::{StoreError, io_at};
 use super::file_handles::FileHandles;
 use super::files::wal_writer::{WalWriter, WrittenFrames};
@@ -32,7 +33,7 @@ use litefs_py_logic::sqlite::{IndexHeader, WalTip, wal_index};
 /// hold only committed pages.
 pub struct PendingFrames<'a> {
     handles: &'a FileHandles,
-    /// Records where the tail and a withdrawn group begin and end.
+    /// Records where the tail and a withdrawn group begin and end. It also has the committed size and page size.
     history: &'a History,
     wal: LiveWal<'a>,
 }
@@ -61,6 +62,7 @@ impl<'a> PendingFrames<'a> {
 
     /// Makes a tail that is overdue, because no quorum answers, survive a power loss. It syncs the files and creates a
     /// marker, by which the next start knows to copy the database to `aside` before it discards the WAL.
+    // RENAME sync_overdue -> mark_overdue
     pub fn sync_overdue(&self) -> Result<(), StoreError> {
         let files = self.handles.files()?;
         let path = self.overdue_path();
@@ -73,7 +75,7 @@ impl<'a> PendingFrames<'a> {
         sync().map_err(io_at("keeping the pending commits by", &path))
     }
 
-    /// Removes the marker of [`Self::sync_overdue`], once the tail has ended.
+    /// Removes the marker of [`Self::mark_overdue`], once the tail has ended.
     pub fn clear_overdue(&self) {
         // If the file stays, a start sets a copy aside that nobody needs.
         let _ = fs::remove_file(self.overdue_path());
@@ -97,16 +99,18 @@ impl<'a> PendingFrames<'a> {
     pub fn set_aside(&self, now: SystemTime) -> Result<Option<PathBuf>, StoreError> {
         let directory = self.handles.location().directory();
         match self.visible_tail()? {
-            Some(_) => copy_aside(&directory, now).map(Some),
+            Some(_) => copy_aside_pending_commits(&directory, now).map(Some),
             None => Ok(None),
         }
     }
 
     /// Undoes a refused tail, by appending a transaction that gives each of its pages the committed content again. Open
-    /// readers keep their snapshot, as they do beside any transaction. The caller holds the WAL write lock.
+    /// readers keep their frames, as they do beside any transaction. The caller holds the WAL write lock.
+    ///
+    /// If the tail is a group, the caller has recorded it as the withdrawn group. That record is cut down here to the
+    /// frames that readers can have seen. Without such a record, `shorten_withdrawn_group` changes nothing.
     pub fn undo(&self) -> Result<(), StoreError> {
         if let Some(VisibleTail { live, base_frame }) = self.visible_tail()? {
-            // For a group, the caller has noted the frames with `History::withdraw_group`. Keep those that were visible.
             self.history.shorten_withdrawn_group(live.max_frame);
             let tip = self.append_committed(&live, base_frame)?;
             self.history.record_tail_undone(Some(tip));
@@ -125,9 +129,9 @@ impl<'a> PendingFrames<'a> {
         Ok((live.salts == group.salts).then_some(group))
     }
 
-    /// Returns the content that the page in `frame` had at `base_frame`. A reader whose snapshot includes a withdrawn
-    /// group gets this in place of the group's page. The old content still exists, because that reader's read mark keeps
-    /// checkpoints from passing `base_frame`.
+    /// Returns the content that the page in `frame` had at `base_frame`. No program may learn of a group that was not
+    /// accepted, so a reader whose snapshot includes a withdrawn group gets this in place of the group's page. The old content
+    /// still exists, because that reader's read mark keeps checkpoints from passing `base_frame`.
     pub fn page_before(&self, base_frame: u32, frame: u32) -> Result<Vec<u8>, StoreError> {
         let view = self.wal.view()?;
         let location = self.handles.location();

@@ -22,6 +22,7 @@ use litefs_py_base::ports::{
 
 /// The lock owner under which this crate takes read locks to restart a WAL. The caller holds the WAL write lock under
 /// another owner.
+// RENAME APPLIER_LOCK_OWNER -> WAL_RESTART_LOCK_OWNER
 pub const APPLIER_LOCK_OWNER: u64 = 1;
 
 /// Lock owners from this number on belong to this crate. Each checkpoint and each snapshot gets its
@@ -141,9 +142,9 @@ mod tests {
 
     fn ports() -> DaemonServices {
         let location = Location::new(DatabaseName::new("app.db").unwrap(), Path::new("/dbs/1"));
-        let ports = DaemonServices::new(Arc::new(location));
-        ports.use_mark(Arc::new(StuckMark));
-        ports
+        let services = DaemonServices::new(Arc::new(location));
+        services.use_mark(Arc::new(StuckMark));
+        services
     }
 
     #[test]

@@ -7,10 +7,14 @@
 //! The files are exactly as the previous daemon left them, because only a process has ended, not the machine. What that
 //! daemon knew in memory is in the [`RestartFile`]:
 //!
-//! - The *users* are the open files and locks of applications, which the caller encodes ([`RestartState`]).
+//! - The *users* are the open files and locks of applications. The caller encodes them.
 //! - The *proposal* is the last transaction that was sent to the Raft log, whose outcome may be unknown.
-//! - The *progress* is the last applied transaction ([`AppliedState`]), so that the Raft log is not replayed into a
-//!   database that already has its entries. If the files were closed, it is in the file `applied` instead.
+//! - The *progress* ([`AppliedState`]) says how far the database has got, so that the Raft log is not replayed into a
+//!   database that already has its entries.
+//!
+//! [`RestartState`] saves the first two, and hands out what the previous daemon saved. [`History`] saves the progress
+//! with each transaction. A database whose files are closed has no restart file, so the functions at the end keep its
+//! progress in the file `applied`.
 //!
 //! [`RestartFile`]: super::files::restart_file::RestartFile
 
@@ -32,7 +36,7 @@ use super::state::{HistoryPoint, HistoryState};
 use litefs_py_base::Incarnation;
 use litefs_py_logic::sqlite::{IndexHeader, WalTip};
 
-/// What one daemon tells the next about the applications that have a database open.
+/// Saves the users and the proposal of one database for the next daemon, and holds those of the previous one.
 pub struct RestartState {
     handles: Arc<FileHandles>,
     history: Arc<History>,
@@ -71,7 +75,7 @@ impl RestartState {
         self.handles.save_for_restart(RestartValue::Proposal, proposal);
     }
 
-    /// Takes the state that the previous daemon left. Returns `None` if the files were closed.
+    /// Takes the state that the previous daemon left. Returns `None` if its files were closed, and after the first call.
     pub fn take_inherited(&self) -> Option<InheritedRestartState> {
         self.inherited.lock().take()
     }
@@ -92,14 +96,15 @@ impl RestartState {
             return Ok((live, Some((tail.tip, tail.newest_first_frame))));
         }
         let Some(tip) = state.head.tip else { return Ok((live, None)) };
-        // `head` is the last committed transaction, and `visible` the last one in the wal-index. The head begins after
-        // the visible one, or at the start of a WAL that was restarted since. If both are the same transaction, its real
-        // beginning is unknown, and its last frame stands for it.
-        let frame_before = match state.visible.tip {
-            Some(visible) if visible.salts == tip.salts => visible.frame.min(tip.frame - 1),
-            _ => 0,
+        // `head` is the last committed transaction, and `visible` the last one in the wal-index.
+        let first_frame = match state.visible.tip.filter(|visible| visible.salts == tip.salts) {
+            // The WAL was restarted since the visible transaction, or that has no frames.
+            None => 1,
+            Some(visible) if visible.frame < tip.frame => visible.frame + 1,
+            // The head is visible itself. Its real beginning is unknown, and its last frame stands for it.
+            Some(_) => tip.frame,
         };
-        Ok((live, Some((tip, frame_before + 1))))
+        Ok((live, Some((tip, first_frame))))
     }
 
     fn wal(&self) -> LiveWal<'_> {
@@ -137,6 +142,7 @@ impl AppliedState {
     }
 
     /// Reads the progress of a database whose files the previous daemon had closed.
+    // RENAME load_closed -> load_state_at_close
     pub fn load_closed(directory: &Path) -> Option<Self> {
         postcard::from_bytes(&fs::read(directory.join(APPLIED)).ok()?).ok()
     }
@@ -146,6 +152,7 @@ impl AppliedState {
 ///
 /// # Errors
 /// The file system reports an error.
+// RENAME forget_applied -> remove_state_at_close
 pub fn forget_applied(directory: &Path) -> Result<(), StoreError> {
     let path = directory.join(APPLIED);
     remove_if_there(&path).map_err(io_at("removing", &path))
@@ -156,6 +163,7 @@ pub fn forget_applied(directory: &Path) -> Result<(), StoreError> {
 ///
 /// # Errors
 /// The file can neither be written nor removed.
+// RENAME save_applied -> save_state_at_close
 pub fn save_applied(directory: &Path, state: &HistoryState) -> Result<(), StoreError> {
     let written = match postcard::to_vec(&AppliedState::from_state(state)) {
         Ok(bytes) => fs::write(directory.join(APPLIED), bytes),

@@ -67,8 +67,10 @@ pub enum TailStage {
 /// The positions and page checksums of one database.
 pub struct HistoryState {
     /// The checksum of every page as of `head`.
+    // RENAME table -> page_checksums
     pub table: ChecksumTable,
     /// The copy of the table on disk.
+    // RENAME sums -> checksum_file
     pub sums: ChecksumFile,
     /// Whether the table was loaded from the checksum file at the start, so that the pages were not read.
     pub checksums_from_file: bool,

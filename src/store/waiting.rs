@@ -2,8 +2,8 @@
 //!
 //! A node may have only one tokio worker thread, and Raft's heartbeats and the API need it. So a worker must not block
 //! on the disk, nor on a lock whose holder does. [`off_worker`] hands its tasks to another thread first, and
-//! [`DiskMutex`] and [`DiskRwLock`] do that when they have to wait long. [`SyncTimer`] measures syncs for the node's
-//! health check.
+//! [`DiskMutex`] and [`DiskRwLock`] do that when they have to wait: for more than a moment, or for a write lock at all.
+//! [`SyncTimer`] measures syncs for the node's health check.
 
 use std::time::{Duration, Instant};
 

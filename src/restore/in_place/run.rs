@@ -84,7 +84,7 @@ impl<'a> InPlace<'a> {
         let contents = self.contents;
         let observer = self.source.observer;
         let changes = self.plan_changes(mount, &changed)?;
-        // No program depends on a new path yet, so its owners may differ from the original ones.
+        // A new path replaces nothing that the original owners use, so its owners may differ from theirs.
         if !options.is_to_new_path {
             self.check_owners(mount, &changes)?;
         }

@@ -37,13 +37,16 @@ use litefs_py_logic::sqlite::{IndexHeader, WalHeader, wal_index};
 
 /// Appends to the WAL of one database. The caller holds the WAL write lock, so that no local writer appends meanwhile.
 pub struct Appender<'a> {
+    /// Makes errors that name the database.
     location: &'a Location,
     wal: LiveWal<'a>,
     handles: &'a FileHandles,
-    ports: &'a DaemonServices,
+    /// Has the daemon's lock table, which a restart of the WAL needs.
+    services: &'a DaemonServices,
     /// The database's position, and the checksum of each of its pages.
     history: &'a History,
     journal_choice: &'a JournalChoice,
+    /// Writes the metadata file, for a snapshot.
     checkpoints: &'a Checkpoints,
 }
 
@@ -68,7 +71,7 @@ impl<'a> Appender<'a> {
             location: database.handles().location(),
             wal: database.wal(),
             handles: database.handles(),
-            ports: database.ports(),
+            services: database.ports(),
             history: database.history(),
             journal_choice: database.journal_choice(),
             checkpoints: database.checkpoints(),
@@ -124,10 +127,10 @@ impl<'a> Appender<'a> {
 
         // Step 3: make the frames visible. `tip` is the new end of the WAL.
         let view = self.wal.grow_index(tip.frame)?;
-        // Once the frames are visible, a checkpoint may copy some of them into the database file. After a crash at that
-        // point, the Raft log would complete a transaction, but it does not have the pages of a snapshot. So a snapshot
-        // is first pinned: the database's metadata file names the snapshot's own file, from which the next start
-        // installs it.
+        // Once the frames are visible, a checkpoint may copy some of them into the database file, and a crash may then leave
+        // that file with a part of them. For a transaction, the next start repairs that by replaying the Raft log. The log does
+        // not have the pages of a snapshot. So the database's metadata file first names the snapshot's own file (*pins* it), from
+        // which the next start installs it. The guard keeps others from rewriting the metadata until the frames are visible.
         let _metadata_lock = match snapshot_of {
             Some(incarnation) => {
                 Some(self.checkpoints.pin_snapshot(&verified, entry, incarnation)?)
@@ -170,17 +173,18 @@ impl<'a> Appender<'a> {
         // A transaction can grow the database without containing each new page. Those `gaps` are written as zeros, or a
         // reader could see old bytes there.
         let mut gaps = ZeroPages::new(header, self.history.pages());
+        // In an LTX header, `commit` is the size of the database in pages.
         let mut changes = PageChanges::new(header.page_size, header.commit);
         let mut held: Option<HeldPage> = None;
         let mut page = Vec::new();
         while let Some(pgno) =
             source.next_page(&mut page).map_err(|e| self.location.ltx_error(e))?
         {
-            // Of a snapshot, only the pages that differ from the present ones are written, and always page 1.
+            // Of a snapshot, only page 1 and the pages that differ from the present ones are written.
             if is_snapshot && self.history.has_page(header.page_size, pgno, &page) {
                 continue;
             }
-            while let Some(gap) = gaps.before(pgno) {
+            while let Some(gap) = gaps.next_before(pgno) {
                 let previous = held.replace(HeldPage::zeros(gap, header.page_size));
                 self.write_frame(writer, &mut changes, previous, NO_COMMIT)?;
             }
@@ -188,7 +192,7 @@ impl<'a> Appender<'a> {
             let spare_buffer = self.write_frame(writer, &mut changes, held.take(), NO_COMMIT)?;
             held = Some(HeldPage { pgno, bytes: mem::replace(&mut page, spare_buffer) });
         }
-        while let Some(gap) = gaps.rest() {
+        while let Some(gap) = gaps.next_remaining() {
             let previous = held.replace(HeldPage::zeros(gap, header.page_size));
             self.write_frame(writer, &mut changes, previous, NO_COMMIT)?;
         }
@@ -213,7 +217,7 @@ impl<'a> Appender<'a> {
         // There is no tip if the WAL has no committed frame.
         if let Some(tip) = index_header.tip() {
             let was_restarted =
-                may_restart && self.wal.try_restart(view, index_header, self.ports)?;
+                may_restart && self.wal.try_restart(view, index_header, self.services)?;
             if !was_restarted {
                 if tip.page_size != page_size {
                     return Err(self.location.invalid("its WAL has another page size"));

@@ -30,7 +30,7 @@ pub struct ExclusiveUse<'a> {
     wal: LiveWal<'a>,
     handles: &'a FileHandles,
     /// The connection to the Raft log.
-    ports: &'a DaemonServices,
+    services: &'a DaemonServices,
     /// Knows the last committed transaction, and can add it to the wal-index (`publish_if_needed`).
     history: &'a History,
 }
@@ -41,7 +41,7 @@ impl<'a> ExclusiveUse<'a> {
             location: database.handles().location(),
             wal: database.wal(),
             handles: database.handles(),
-            ports: database.ports(),
+            services: database.ports(),
             history: database.history(),
         }
     }
@@ -147,8 +147,9 @@ impl<'a> ExclusiveUse<'a> {
         let info = wal_index::checkpoint_info(&view).map_err(|e| self.location.index_error(e))?;
         let has_uncopied_frames = info.backfill < live.max_frame;
         if has_uncopied_frames {
-            // The next start replays the Raft log up to this mark, which has to cover every page that is written below.
-            self.ports.sync_committed_mark()?;
+            // The next start replays the Raft log only up to the commit index on disk (the *committed mark*). That has to cover
+            // every page that is written below, so it is synced first.
+            self.services.sync_committed_mark()?;
             self.copy_frames(&view, &live, info.backfill + 1)?;
         }
         if live.max_frame != 0 {

@@ -1,17 +1,19 @@
 //! Writes committed pages into the database file, and keeps the kernel's page cache of the FUSE mount in step.
 //!
 //! The pages come from an application's own checkpoint, from a transaction that was staged in an [`Overlay`] (a
-//! copy-on-write layer over the file), from the replay of the Raft log at startup, or from a snapshot. Applications read
-//! the file through the mount, so the kernel does not notice what the daemon writes to the file below it.
+//! copy-on-write layer over the file), from the replay of the Raft log at startup, or from a snapshot. The last two
+//! describe their pages with a header in LTX, the format of replicated transactions. Applications read the file through
+//! the mount, so the kernel does not notice what the daemon writes to the file below it.
 //!
 //! The *committed mark* is the entry up to which the next start replays the Raft log. It is synced before pages are
 //! written here, so that a replay completes whatever a crash leaves half written.
 //!
 //! # Rules
 //!
-//! - **Invalidate before a change is reachable.** The kernel's cache is invalidated before a reader can reach a change,
-//!   and never by a FUSE worker. When a mount ends, its wal-indexes are closed (`Database::replace_index`). Without
-//!   that, a reader gets a stale page after a checkpoint, or the kernel and the worker wait for each other.
+//! - **Invalidate before a change is reachable.** The kernel's cache is invalidated before a reader can reach a change.
+//!   Without that, a reader gets a stale page after a checkpoint. The cache of a mount that has ended cannot be
+//!   invalidated, so its readers are shut out instead (`Database::replace_index`).
+//! - **No FUSE worker invalidates.** Without that, the kernel and the worker wait for each other.
 
 use std::os::unix::fs::FileExt;
 
@@ -33,7 +35,7 @@ pub struct FileWriter<'a> {
     location: &'a Location,
     handles: &'a FileHandles,
     /// The connections to the kernel's cache and to the Raft log's committed mark.
-    ports: &'a DaemonServices,
+    services: &'a DaemonServices,
     /// The last committed transaction, with the checksum of every page.
     history: &'a History,
 }
@@ -41,10 +43,10 @@ pub struct FileWriter<'a> {
 impl<'a> FileWriter<'a> {
     pub(crate) fn new(
         handles: &'a FileHandles,
-        ports: &'a DaemonServices,
+        services: &'a DaemonServices,
         history: &'a History,
     ) -> Self {
-        Self { location: handles.location(), handles, ports, history }
+        Self { location: handles.location(), handles, services, history }
     }
 
     /// Writes pages of the WAL into the database file, for an application's checkpoint. They need no overlay, because
@@ -59,9 +61,9 @@ impl<'a> FileWriter<'a> {
 
     /// Cuts the database file to its committed size, for an application's checkpoint.
     pub fn truncate_checkpointed(&self, len: u64) -> Result<(), StoreError> {
-        // The history learns of a local commit by looking at the wal-index. Make it look now: an application with
-        // `locking_mode=EXCLUSIVE` restarts the WAL next, without asking for a lock, and the wal-index then shows no
-        // trace of its last commit.
+        // `history` notices that a local commit has become visible only when it looks at the wal-index, so make it look now. An
+        // application with `locking_mode=EXCLUSIVE` restarts the WAL next, without asking for a lock, and the wal-index then
+        // shows no trace of its last commit.
         self.history.refresh_visible();
         self.handles
             .files()?
@@ -76,17 +78,17 @@ impl<'a> FileWriter<'a> {
         overlay: &Overlay,
         progress: Progress<'_>,
     ) -> Result<(), StoreError> {
-        self.ports.sync_committed_mark()?;
+        self.services.sync_committed_mark()?;
         // If this process is killed during the write, the next daemon has to know that the file is half written.
         self.history.save_before_file_write();
         let files = self.handles.files()?;
         // A reader inside the daemon, such as the backup, may hold no lock. It gets a copy of each page that is about
         // to be overwritten or cut off.
-        let readers = self.history.state().watches.readers();
-        for reader in readers {
+        let lockless_readers = self.history.state().watches.readers();
+        for old_pages in lockless_readers {
             let beyond_new_end = (overlay.size(), u64::MAX);
             for (offset, len) in overlay.ranges().into_iter().chain([beyond_new_end]) {
-                reader.save(&files.main, offset, len);
+                old_pages.save(&files.main, offset, len);
             }
         }
         overlay
@@ -96,7 +98,7 @@ impl<'a> FileWriter<'a> {
 
     /// Drops from the kernel's cache everything that the overlay has changed, so that nobody reads stale pages.
     pub(crate) fn invalidate(&self, overlay: &Overlay) {
-        self.ports.cache().invalidate_ranges(&overlay.ranges());
+        self.services.cache().invalidate_ranges(&overlay.ranges());
     }
 
     /// Tells the kernel the new size of the file by giving it the last page, so that no read is cut off at the old
@@ -108,12 +110,13 @@ impl<'a> FileWriter<'a> {
         let mut last_page = vec![0; usize::try_from(page_bytes).unwrap_or(0)];
         let read = self.handles.read_database(len - page_bytes, &mut last_page)?;
         last_page.truncate(read);
-        self.ports.cache().announce_growth(len - page_bytes, &last_page);
+        self.services.cache().announce_growth(len - page_bytes, &last_page);
         Ok(())
     }
 
-    /// At startup, copies the *pinned file* into the database file, if the metadata file names one. It holds durable
-    /// pages that the database file lacks: those that a reader kept in the WAL, or a snapshot that was being installed.
+    /// At startup, copies the *pinned file* into the database file, if the database's metadata names one. Such a file holds
+    /// durable pages that the database file lacks. They are either pages of the WAL that no checkpoint could copy because of
+    /// a long-running reader, or a snapshot that was being installed.
     pub(crate) fn apply_pinned(&self) -> Result<(), StoreError> {
         let metadata = self.history.metadata();
         let Some(pinned) = PinnedFile::from_metadata(self.location, &metadata) else {
@@ -146,14 +149,14 @@ impl<'a> FileWriter<'a> {
         while let Some(pgno) =
             source.next_page(&mut page).map_err(|e| self.location.ltx_error(e))?
         {
-            while let Some(gap) = gaps.before(pgno) {
+            while let Some(gap) = gaps.next_before(pgno) {
                 self.write_zero_page(&header, gap)?;
             }
             changes.add_page(pgno, &page).map_err(|e| self.location.change_error(e))?;
             main.write_all_at(&page, offset_of(&header, pgno)).map_err(writing)?;
             sync.wrote(page.len()).map_err(writing)?;
         }
-        while let Some(gap) = gaps.rest() {
+        while let Some(gap) = gaps.next_remaining() {
             self.write_zero_page(&header, gap)?;
         }
         let end = u64::from(header.commit) * u64::from(header.page_size);

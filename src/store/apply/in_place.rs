@@ -35,7 +35,7 @@ pub struct InPlaceApplier<'a> {
     writer: FileWriter<'a>,
     handles: &'a FileHandles,
     /// The connections to the daemon's lock table and to the Raft log.
-    ports: &'a DaemonServices,
+    services: &'a DaemonServices,
     /// The database's present position, with the checksum of every page.
     history: &'a History,
     /// Knows whether the programs of this node have left WAL mode.
@@ -49,7 +49,7 @@ impl<'a> InPlaceApplier<'a> {
             wal: database.wal(),
             writer: database.file_writer(),
             handles: database.handles(),
-            ports: database.ports(),
+            services: database.ports(),
             history: database.history(),
             journal_choice: database.journal_choice(),
         }
@@ -81,8 +81,8 @@ impl<'a> InPlaceApplier<'a> {
         let mut decoder = Decoder::new(ltx).map_err(|e| self.location.ltx_error(e))?;
         let header = *decoder.header();
         self.history.check_header(&header, LtxKind::Transaction)?;
-        // There can be frames if only this node uses a rollback journal. They would hide the new pages from readers.
-        self.wal.empty(self.ports)?;
+        // The WAL may have frames from before this node's programs left WAL mode. They would hide the new pages from readers.
+        self.wal.empty(self.services)?;
 
         // Stage the pages beside the file, so that nobody sees anything of a transaction that turns out to be wrong.
         let files = self.handles.files()?;
@@ -121,10 +121,12 @@ impl<'a> InPlaceApplier<'a> {
         // reader would get stale pages.
         self.writer.announce_file_size()?;
         self.writer.invalidate(&overlay);
+        // The pages are no snapshot, so they belong to the database's present incarnation (one life of its name).
         let snapshot_of = None;
         self.history.record_file_write(&verified, entry, snapshot_of)?;
-        // For programs that have left WAL mode, the mount patches a change counter into the header, which has moved.
-        self.journal_choice.invalidate_header(self.ports);
+        // Programs that have left WAL mode read a patched header, whose change counter follows the position. The position has
+        // just advanced, so the kernel's cached copy of that header must go.
+        self.journal_choice.invalidate_header(self.services);
         Ok(verified.position)
     }
 
@@ -135,7 +137,7 @@ impl<'a> InPlaceApplier<'a> {
         self.history.check_header(&header, LtxKind::Transaction)?;
         // The next start replays the Raft log only up to its *committed mark*. The mark must include `entry` before
         // the pages are written, or a crash would leave the file ahead of the Raft log.
-        self.ports.sync_committed_mark_up_to(entry)?;
+        self.services.sync_committed_mark_up_to(entry)?;
         let written = self.writer.replay_pages(&mut decoder)?;
         let trailer = decoder.finish().map_err(|e| self.location.ltx_error(e))?;
         let position = Position { txid: header.max_txid, checksum: trailer.post_apply };

@@ -36,13 +36,12 @@ pub struct SnapshotInstaller<'a> {
     appender: Appender<'a>,
     handles: &'a FileHandles,
     /// The connections to the daemon's lock table, the kernel's cache of the FUSE mount, and the Raft log.
-    ports: &'a DaemonServices,
-    /// The database's *position* (transaction number and checksum), with the checksum of every page.
+    services: &'a DaemonServices,
+    /// Verifies and records the new *position* (transaction number and checksum), and has the checksum of every page.
     history: &'a History,
     /// Knows whether the programs of this node have left WAL mode.
     journal_choice: &'a JournalChoice,
-    /// Writes the metadata file.
-    checkpoints: &'a Checkpoints,
+    metadata_writer: &'a Checkpoints,
 }
 
 impl<'a> SnapshotInstaller<'a> {
@@ -53,10 +52,10 @@ impl<'a> SnapshotInstaller<'a> {
             writer: database.file_writer(),
             appender: Appender::new(database),
             handles: database.handles(),
-            ports: database.ports(),
+            services: database.ports(),
             history: database.history(),
             journal_choice: database.journal_choice(),
-            checkpoints: database.checkpoints(),
+            metadata_writer: database.checkpoints(),
         }
     }
 
@@ -91,7 +90,8 @@ impl<'a> SnapshotInstaller<'a> {
         let snapshot = PinnedFile::store_snapshot(self.location, pages, entry)?;
         let installed = self.write_into_file(&snapshot, entry, incarnation);
         let position = self.remove_if_failed(&snapshot, entry, installed)?;
-        // If the node is starting, nothing remains to be replayed or verified. A starting node installs only this way.
+        // A starting node normally replays the Raft log into the file, and then verifies its checksum. The snapshot has replaced
+        // the content, so neither is needed. A starting node never installs through the WAL.
         self.history.skip_recovery();
         Ok(position)
     }
@@ -107,10 +107,11 @@ impl<'a> SnapshotInstaller<'a> {
         let header = pages.header();
         self.history.check_header(&header, LtxKind::Snapshot)?;
         // Frames that stayed in the WAL would hide the new pages from readers.
-        self.wal.empty(self.ports)?;
+        self.wal.empty(self.services)?;
 
         // Read the snapshot once without writing, to find the pages that differ and to verify its checksum.
-        let mut changes = PageChanges::new(header.page_size, header.commit);
+        let page_count = header.commit;
+        let mut changes = PageChanges::new(header.page_size, page_count);
         let mut page = Vec::new();
         while let Some(pgno) = pages.next_page(&mut page).map_err(|e| self.location.ltx_error(e))? {
             if !self.history.has_page(header.page_size, pgno, &page) {
@@ -122,21 +123,23 @@ impl<'a> SnapshotInstaller<'a> {
             self.history.verify(&changes, &header, checksum, "the position after a snapshot")?;
 
         // Once the metadata names the snapshot, a full disk must not stop the installation halfway.
-        self.handles.reserve_database(u64::from(header.commit) * u64::from(header.page_size))?;
+        self.handles.reserve_database(u64::from(page_count) * u64::from(header.page_size))?;
         // Sync the mark up to which the next start replays the Raft log. The database file must not get ahead of it.
-        self.ports.sync_committed_mark()?;
-        // Step 2. From here on, the next start completes the installation after a crash.
-        let _metadata_lock = self.checkpoints.pin_snapshot(&verified, entry, incarnation)?;
+        self.services.sync_committed_mark()?;
+        // Step 2. From here on, the next start completes the installation after a crash. The guard keeps checkpoints and
+        // other writers of the metadata file out until step 3 is done.
+        let _metadata_lock = self.metadata_writer.pin_snapshot(&verified, entry, incarnation)?;
 
         // Step 3.
         self.writer.install_snapshot_pages(snapshot, &changes)?;
         // Update the kernel's cache of the mount before the caller releases its locks, or a reader would get stale
         // pages. The range of length 0 from offset 0 is the whole file.
         self.writer.announce_file_size()?;
-        self.ports.cache().invalidate(0, 0);
+        self.services.cache().invalidate(0, 0);
         self.history.record_file_write(&verified, entry, Some(incarnation))?;
-        // Programs that have left WAL mode see a change counter that depends on the position, which has just moved.
-        self.journal_choice.invalidate_header(self.ports);
+        // Programs that have left WAL mode read a patched header, whose change counter follows the position. So the kernel's
+        // cached copy of that header must go.
+        self.journal_choice.invalidate_header(self.services);
         Ok(verified.position)
     }
 

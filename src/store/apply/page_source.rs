@@ -53,7 +53,7 @@ impl ZeroPages {
     }
 
     /// Returns the next page to fill before `pgno` is written, or `None` if `pgno` is next.
-    pub fn before(&mut self, pgno: u32) -> Option<u32> {
+    pub fn next_before(&mut self, pgno: u32) -> Option<u32> {
         while self.next < pgno {
             let page = self.next;
             self.next += 1;
@@ -68,7 +68,7 @@ impl ZeroPages {
     }
 
     /// The next page to fill after the transaction's last page.
-    pub fn rest(&mut self) -> Option<u32> {
+    pub fn next_remaining(&mut self) -> Option<u32> {
         self.before(self.commit.saturating_add(1))
     }
 }

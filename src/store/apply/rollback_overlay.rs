@@ -35,7 +35,7 @@ pub struct RollbackOverlay {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
     /// The connections to the kernel's cache of the mount and to the Raft log.
-    ports: Arc<DaemonServices>,
+    services: Arc<DaemonServices>,
     /// The last committed transaction, with the checksum of every page.
     history: Arc<History>,
     /// The writes of the running transaction, or `None` between transactions.
@@ -45,13 +45,13 @@ pub struct RollbackOverlay {
 impl RollbackOverlay {
     pub(crate) fn new(
         handles: Arc<FileHandles>,
-        ports: Arc<DaemonServices>,
+        services: Arc<DaemonServices>,
         history: Arc<History>,
     ) -> Self {
         Self {
             location: Arc::clone(handles.location()),
             handles,
-            ports,
+            services,
             history,
             overlay: Mutex::new(None),
         }
@@ -198,7 +198,7 @@ impl RollbackOverlay {
     }
 
     fn file_writer(&self) -> FileWriter<'_> {
-        FileWriter::new(&self.handles, &self.ports, &self.history)
+        FileWriter::new(&self.handles, &self.services, &self.history)
     }
 }
 

@@ -5,10 +5,13 @@
 //!
 //! 1. Choose the target, which is the last committed transaction that readers see.
 //! 2. Run a checkpoint, which copies (*backfills*) the WAL's frames into the database file.
-//! 3. If a long-running reader keeps frames from being copied, write their pages to a *pinned file*. The next start
-//!    copies that into the database file, so such a reader does not hold up the purge.
+//! 3. If a long-running reader keeps frames from being copied, write their pages to a separate *pinned file*. The next
+//!    start copies that into the database file, so such a reader does not hold up the purge.
 //! 4. Sync the files, and then write the *metadata file*. It names the target's log entry, from which a start replays
-//!    the Raft log, and the pinned file.
+//!    the Raft log, and the pinned file, by the log index in its name.
+//!
+//! If nothing is new but there is a pinned file, the steps run too: once its reader has ended, the checkpoint copies
+//! those pages, and the pinned file can go.
 //!
 //! A snapshot from another node becomes durable by step 4 alone, as a pinned file with all pages
 //! ([`Checkpoints::pin_snapshot`]).
@@ -46,12 +49,12 @@ struct Target {
 
 impl Checkpoints {
     /// Makes the transactions of all entries up to `up_to` durable in this database, and often later ones too. A pinned
-    /// file may have at most `pinned_cap` bytes. The precondition of [`Self::run`] holds here too.
+    /// file may have at most `pinned_bytes_max` bytes. The caller has synced the committed mark of the Raft log.
     ///
     /// # Errors
     /// `Unpublished`, `Busy`, [`StoreError::is_disk_full`]: try again later. After any other I/O error the
     /// caller must stop the process, because nobody knows what a failed sync has written.
-    pub fn make_durable(&self, up_to: EntryId, pinned_cap: u64) -> Result<(), StoreError> {
+    pub fn make_durable(&self, up_to: EntryId, pinned_bytes_max: u64) -> Result<(), StoreError> {
         let running = self.running.lock();
         let Some(Target { transaction, mut metadata, needs_checkpoint }) =
             self.choose_target(up_to)?
@@ -63,20 +66,23 @@ impl Checkpoints {
         }
         if !self.is_in_database_file(&transaction)? {
             let is_pinned_already = self.history.metadata().applied == transaction.entry;
+            // Nothing is new, and the reader still keeps the pages out of the database file. So the old pinned file stays.
             if is_pinned_already {
                 return Ok(());
             }
             metadata.pinned =
-                self.pin_missing_pages(&transaction, metadata.page_size, pinned_cap)?;
+                self.pin_missing_pages(&transaction, metadata.page_size, pinned_bytes_max)?;
         }
         self.sync_files()?;
         self.replace_metadata(metadata)
     }
 
-    /// Chooses the last committed transaction that readers see. Returns `None` if there is nothing to do.
+    /// Chooses the last committed transaction that readers see, even if that is later than `up_to`. Fails if it is earlier
+    /// than a commit up to `up_to`. Returns `None` if there is nothing to do.
     fn choose_target(&self, up_to: EntryId) -> Result<Option<Target>, StoreError> {
         let state = self.history.fresh_state();
-        // No checkpoint can copy the last commit (`head`) until its writer has published it in the wal-index.
+        // `head` is the last commit, and `visible` the last one that its writer has published in the wal-index. No checkpoint
+        // can copy a commit before that.
         if !state.is_published() && state.head.entry.index <= up_to.index {
             return Err(self.history.unpublished_error(&state));
         }
@@ -105,9 +111,9 @@ impl Checkpoints {
         &self,
         transaction: &HistoryPoint,
         page_size: u32,
-        cap: u64,
+        bytes_max: u64,
     ) -> Result<Option<u64>, StoreError> {
-        let written = self.write_pinned(transaction, page_size, cap);
+        let written = self.write_pinned(transaction, page_size, bytes_max);
         // An application may have checkpointed and restarted the WAL while the frames were read. The pinned file is
         // then wrong or has failed, but is not needed.
         if self.is_in_database_file(transaction)? {
@@ -151,9 +157,9 @@ impl Checkpoints {
         synced.map_err(io_at("syncing the directory", &directory))
     }
 
-    /// Makes the metadata file name a received snapshot as its pinned file, after the snapshot's checksum was verified.
-    /// From then on, a start installs the snapshot. Keep the returned guard until the snapshot is installed, so that
-    /// nobody else writes the metadata meanwhile.
+    /// Makes the metadata file name a received snapshot as its pinned file. `snapshot` has its verified position and size.
+    /// From then on, a start installs the snapshot. Keep the returned guard until the snapshot is installed, so that nobody
+    /// else writes the metadata meanwhile.
     pub(crate) fn pin_snapshot(
         &self,
         snapshot: &Preview,

@@ -2,7 +2,8 @@
 //!
 //! [`Checkpoints`] runs one at a time, and only if the disk has room. The bundled SQLite does the copying, through the
 //! VFS in [`vfs`]. The other submodules add methods: [`durability`] and [`pinned`] make transactions durable so that
-//! the Raft log can be purged, and [`show_frames`] is a substitute for a checkpoint that writes nothing.
+//! the Raft log can be purged. [`show_frames`] writes nothing: it lets programs that copy the database file through the
+//! mount see the WAL's pages in it, as if there had been a checkpoint.
 
 mod durability;
 mod pinned;
@@ -30,7 +31,7 @@ pub struct Checkpoints {
     location: Arc<Location>,
     handles: Arc<FileHandles>,
     /// Reaches the daemon's lock table, the kernel's cache of the mount, and the Raft log.
-    ports: Arc<DaemonServices>,
+    services: Arc<DaemonServices>,
     /// The last committed transaction (`head`), and the last one that readers see (`visible`).
     history: Arc<History>,
     journal_choice: Arc<JournalChoice>,
@@ -41,14 +42,14 @@ pub struct Checkpoints {
 impl Checkpoints {
     pub(crate) fn new(
         handles: Arc<FileHandles>,
-        ports: Arc<DaemonServices>,
+        services: Arc<DaemonServices>,
         history: Arc<History>,
         journal_choice: Arc<JournalChoice>,
     ) -> Self {
         Self {
             location: Arc::clone(handles.location()),
             handles,
-            ports,
+            services,
             history,
             journal_choice,
             running: Mutex::new(()),
@@ -88,7 +89,7 @@ impl Checkpoints {
         }
         let file_bytes = u64::from(live.pages) * u64::from(live.page_size);
         self.check_room(file_bytes.saturating_sub(self.handles.database_len()?))?;
-        vfs::checkpoint(&self.ports, self.handles.files()?, mode)
+        vfs::checkpoint(&self.services, self.handles.files()?, mode)
             .map_err(|source| self.checkpoint_failed(source))
     }
 

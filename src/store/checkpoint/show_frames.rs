@@ -20,7 +20,7 @@ impl Checkpoints {
         let Some((last_frame, ranges)) = self.wal().show_frames()? else { return Ok(()) };
         drop(guard);
         let files = self.handles.files()?;
-        let cache = self.ports.cache();
+        let cache = self.services.cache();
         let shown = files.shown_frames();
         // If the frames extend the file, the kernel has to learn the new size, and does so from the file's last byte.
         // `cover` reads that byte from the frames. Otherwise `last_byte` stays empty.

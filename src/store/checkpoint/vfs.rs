@@ -61,7 +61,7 @@ const START_TIMEOUT: Duration = Duration::from_millis(50);
 /// The database that one checkpoint works on, which the VFS callbacks find through their open file.
 struct CheckpointTarget {
     /// Gives access to the kernel's cache of the mount, and to the Raft log.
-    ports: Arc<DaemonServices>,
+    services: Arc<DaemonServices>,
     files: Arc<OpenFiles>,
     locks: Arc<dyn DaemonLocks>,
     started: Instant,
@@ -118,17 +118,17 @@ pub struct CheckpointOutcome {
 
 /// Runs a checkpoint on a database whose file is not empty.
 pub fn checkpoint(
-    ports: &Arc<DaemonServices>,
+    services: &Arc<DaemonServices>,
     files: Arc<OpenFiles>,
     mode: CheckpointMode,
 ) -> Result<CheckpointOutcome, rusqlite::Error> {
     register()?;
     // The address makes a unique name: no two databases have the same `DaemonServices`, and each has one checkpoint at a time.
-    let name = format!("litefs-py-{:p}", Arc::as_ptr(ports));
+    let name = format!("litefs-py-{:p}", Arc::as_ptr(services));
     let target = Arc::new(CheckpointTarget {
-        ports: ports.clone(),
+        services: services.clone(),
         files,
-        locks: ports.locks(),
+        locks: services.locks(),
         started: Instant::now(),
         progress: Mutex::default(),
     });
@@ -311,7 +311,7 @@ impl CheckpointTarget {
         };
         // Look the cache up only now. It is connected when an application first opens the file, which may have happened
         // since the checkpoint began.
-        let cache = self.ports.cache();
+        let cache = self.services.cache();
         if let Some((offset, page)) = last_page {
             cache.announce_growth(offset, &page);
         }
@@ -451,7 +451,7 @@ unsafe extern "C" fn write(
     // SQLite reads the wal-index.
     if !target.progress.lock().is_mark_synced {
         cov_mark::hit!(mark_is_synced_before_pages);
-        if target.ports.sync_committed_mark().is_err() {
+        if target.services.sync_committed_mark().is_err() {
             return ffi::SQLITE_IOERR_WRITE;
         }
         target.progress.lock().is_mark_synced = true;
@@ -489,7 +489,7 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, size: ffi::sqlite3_i
     if kind == FileKind::Database && !has_size {
         // Drop the truncated pages from the kernel's cache before `nBackfill` tells readers to use the file. The
         // length 0 means up to the end.
-        target.ports.cache().invalidate(size, 0);
+        target.services.cache().invalidate(size, 0);
     }
     ffi::SQLITE_OK
 }

@@ -7,6 +7,9 @@
 //! - One database: the files `database` and `database-wal`, the metadata file `record`, and the reason in `why`.
 //! - A whole former data directory, with the file `identity` and one numbered directory per database in `dbs`.
 //!
+//! Its name is like `app.db-1-1764300000-2`: the database, its incarnation, the time in seconds since 1970, and a
+//! counter if that name was taken.
+//!
 //! A subdirectory whose name begins with [`INCOMPLETE`] is still being filled or removed, and is not listed.
 
 use std::fs::{self, File};
@@ -24,20 +27,8 @@ use litefs_py_base::durable;
 /// The longest reason that is read, in bytes.
 const WHY_BYTES_MAX: u64 = 4096;
 
-/// A subdirectory is named like `app.db-1-1764300000-2`: the database, its incarnation, the time in seconds since 1970,
-/// and a counter if that name was taken. The time is recognised as the number that is at least this large.
+/// The time in a subdirectory's name is recognised as the number that is at least this large.
 const EARLIEST_TIME: u64 = 1_000_000_000;
-
-/// A subdirectory of `aside` as the store itself sees it, when it has set a database aside or looks for one to reuse.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Aside {
-    /// Its directory. SQLite can open the file `database` in it.
-    pub directory: PathBuf,
-    /// The content of its metadata file, or `None` if that is missing or damaged.
-    pub metadata: Option<DatabaseMetadata>,
-    /// Size of its files, in bytes.
-    pub bytes: u64,
-}
 
 /// Everything that was set aside together: one database, or all databases of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,9 +56,9 @@ pub struct AsideDatabase {
     directory: PathBuf,
 }
 
-/// Lists the complete groups in the directory `aside`, sorted by name.
-pub fn list(aside: &Path) -> Result<Vec<AsideGroup>, StoreError> {
-    directories(aside)?
+/// Lists the complete groups in the directory `aside_root`, sorted by name.
+pub fn list(aside_root: &Path) -> Result<Vec<AsideGroup>, StoreError> {
+    directories(aside_root)?
         .iter()
         .filter(|directory| !is_incomplete(directory))
         .map(|directory| group_in(directory))
@@ -75,19 +66,19 @@ pub fn list(aside: &Path) -> Result<Vec<AsideGroup>, StoreError> {
 }
 
 /// Removes directories that a crash left incomplete.
-pub fn remove_incomplete(aside: &Path) -> Result<(), StoreError> {
-    for directory in directories(aside)?.iter().filter(|directory| is_incomplete(directory)) {
+pub fn remove_incomplete(aside_root: &Path) -> Result<(), StoreError> {
+    for directory in directories(aside_root)?.iter().filter(|directory| is_incomplete(directory)) {
         fs::remove_dir_all(directory).map_err(io_at("removing", directory))?;
     }
     Ok(())
 }
 
 /// Removes the directory of a group. If a crash interrupts that, the next start removes the rest.
-pub fn remove(aside: &Path, group: &AsideGroup) -> Result<(), StoreError> {
-    let directory = aside.join(&group.id);
-    let gone = aside.join(format!("{INCOMPLETE}{}", group.id));
+pub fn remove(aside_root: &Path, group: &AsideGroup) -> Result<(), StoreError> {
+    let directory = aside_root.join(&group.id);
+    let gone = aside_root.join(format!("{INCOMPLETE}{}", group.id));
     fs::rename(&directory, &gone).map_err(io_at("removing", &directory))?;
-    durable::sync_directory(aside).map_err(io_at("syncing the directory", aside))?;
+    durable::sync_directory(aside_root).map_err(io_at("syncing the directory", aside_root))?;
     fs::remove_dir_all(&gone).map_err(io_at("removing", &gone))
 }
 
@@ -142,7 +133,7 @@ fn group_in(directory: &Path) -> Result<AsideGroup, StoreError> {
     let blocks = directory.join("blocks");
     let block_bytes = if blocks.is_dir() { bytes_below(&blocks)? } else { 0 };
     Ok(AsideGroup {
-        since: since(&id, directory),
+        since: set_aside_at(&id, directory),
         id,
         why,
         block_bytes,
@@ -157,7 +148,7 @@ fn database_in(directory: &Path) -> Result<AsideDatabase, StoreError> {
 }
 
 /// Returns when a group was set aside: the time in the directory's name, or else that of its last change.
-fn since(id: &str, directory: &Path) -> u64 {
+fn set_aside_at(id: &str, directory: &Path) -> u64 {
     let mut numbers = id.rsplit('-').map_while(|part| part.parse::<u64>().ok());
     if let Some(seconds) = numbers.find(|seconds| *seconds >= EARLIEST_TIME) {
         return seconds;
@@ -181,17 +172,6 @@ fn is_incomplete(directory: &Path) -> bool {
     directory.file_name().is_some_and(|name| name.to_string_lossy().starts_with(INCOMPLETE))
 }
 
-/// Reads the metadata and the size of a directory in `aside`.
-pub fn aside_in(directory: &Path) -> Result<Aside, StoreError> {
-    let listing = |e| io_at("listing", directory)(e);
-    let mut bytes = 0;
-    for entry in fs::read_dir(directory).map_err(listing)? {
-        bytes += entry.and_then(|entry| entry.metadata()).map_err(listing)?.len();
-    }
-    let metadata = DatabaseMetadata::read(&directory.join("record")).ok().flatten();
-    Ok(Aside { directory: directory.to_owned(), metadata, bytes })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -199,7 +179,7 @@ mod tests {
     #[test]
     fn the_time_is_read_from_the_name() {
         let directory = tempfile::tempdir().unwrap();
-        let at = |id| since(id, directory.path());
+        let at = |id| set_aside_at(id, directory.path());
         assert_eq!(at("app.db-1-1764300000"), 1_764_300_000);
         assert_eq!(at("app.db-1-1764300000-2"), 1_764_300_000);
         assert_eq!(at("a-7-1764300000"), 1_764_300_000);

@@ -13,17 +13,21 @@
 //! ```
 
 mod aside_list;
+mod copy_aside;
 mod names;
+mod pages_aside;
 mod recovery;
 mod resume;
 mod set_aside;
 mod stopped;
 mod store;
 
-pub use aside_list::{Aside, AsideDatabase, AsideGroup};
+pub use aside_list::{AsideDatabase, AsideGroup};
+pub use copy_aside::ForeignDatabase;
+pub(crate) use copy_aside::copy_aside_pending_commits;
 pub(crate) use names::OVERDUE_MARKER;
+pub use pages_aside::PagesAside;
 pub use recovery::Start;
-pub(crate) use set_aside::copy_aside;
-pub use set_aside::{ForeignDatabase, PagesAside};
+pub use set_aside::Aside;
 pub use stopped::{StoppedDatabase, make_slot, move_into_slot};
 pub use store::{RecoveredDatabases, Store};

@@ -2,8 +2,9 @@
 //!
 //! Each database has a numbered directory, its *slot*, and is opened in one of two ways:
 //!
-//! - To *recover* it is to discard its WAL and go back to what is durable: the database file, and possibly a *pinned
-//!   file* with pages that it lacks. The slot's *metadata file* names the Raft log entry from which the caller replays.
+//! - To *recover* it is to discard its WAL and go back to what is durable. The slot's *metadata file*, `record`, names
+//!   the Raft log entry from which the caller replays. It may also name a *pinned file*, with durable pages that the
+//!   database file lacks, because a reader held back a checkpoint or a snapshot was being installed.
 //! - To *resume* it is to take it over with its WAL and wal-index as they are (`resume.rs`). That is possible only if
 //!   the machine has kept running.
 //!
@@ -14,7 +15,7 @@
 //! | `MountKept` | those that the previous daemon had open | the others |
 //!
 //! With `MountKept`, recovery has a shortcut. When the previous daemon closed an idle database, it saved its *state at
-//! close*. The database file is still in that state, so the replay begins there.
+//! close* ([`AppliedState`]). The database file is still in that state, so the replay begins there.
 //!
 //! # Rules
 //!
@@ -27,14 +28,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use super::copy_aside::copy_aside_pending_commits;
 use super::names::{INTACT_MARKER, OVERDUE_MARKER, REASON_FILE, number_after};
 use super::resume::{has_pending_commits, resume};
-use super::set_aside::copy_aside;
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::files::bytes::remove_if_there;
 use crate::files::open_files::RESTART_FILE_PREFIX;
 use crate::files::shm;
+use crate::lock_cache::LOCK_CACHE_PREFIX;
 use crate::metadata::{DatabaseMetadata, METADATA_FILE};
 use crate::restart::{AppliedState, forget_applied};
 use litefs_py_base::durable;
@@ -98,7 +100,7 @@ fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> 
         Start::MountKept => AppliedState::load_closed(&slot.directory),
         Start::Afresh | Start::MountEnded => None,
     };
-    recover_at(slot.id, &slot.directory, state_at_close)
+    recover_from(slot.id, &slot.directory, state_at_close)
 }
 
 /// Resumes a database with pending commits, whose COMMIT may have returned already and which a recovery would lose.
@@ -116,7 +118,7 @@ fn resume_if_commits_are_pending(slot: &Slot) -> Option<Database> {
 /// daemon has marked its pending commits as having waited too long for a quorum.
 fn set_aside_overdue_commits(slot: &Slot) {
     if slot.directory.join(OVERDUE_MARKER).exists() {
-        match copy_aside(&slot.directory, SystemTime::now()) {
+        match copy_aside_pending_commits(&slot.directory, SystemTime::now()) {
             Ok(kept) => tracing::warn!(kept = %kept.display(), "pending commits are set aside"),
             Err(error) => tracing::warn!(%error, "pending commits are dropped without a copy"),
         }
@@ -125,16 +127,16 @@ fn set_aside_overdue_commits(slot: &Slot) {
 
 /// Recovers the database of a slot. Returns `None` if nothing was ever committed to it.
 pub fn recover(id: u64, directory: &Path) -> Result<Option<Database>, StoreError> {
-    recover_at(id, directory, None)
+    recover_from(id, directory, None)
 }
 
 /// Like [`recover`], with the shortcut if there is a `state_at_close`.
-fn recover_at(
+fn recover_from(
     id: u64,
     directory: &Path,
     state_at_close: Option<AppliedState>,
 ) -> Result<Option<Database>, StoreError> {
-    // A state at close that this start does not use must not mislead a later one.
+    // If this start has no state at close to use, one that is still on disk must not mislead a later start.
     if state_at_close.is_none() {
         forget_applied(directory)?;
     }
@@ -145,30 +147,34 @@ fn recover_at(
     let generation = last_generation.saturating_add(1);
     let path = directory.join(METADATA_FILE);
     let Some(metadata) = DatabaseMetadata::read(&path)? else {
-        let empty = fs::metadata(directory.join("database")).map_or(true, |meta| meta.len() == 0);
-        let reason = "it is missing, and the database is not empty".to_owned();
-        return if empty { Ok(None) } else { Err(StoreError::Record { path, reason }) };
+        return check_is_empty(directory, path).map(|()| None);
     };
     // The state at close is useless if the metadata names a later entry, as it does while a snapshot is installed.
-    let state_at_close = state_at_close.filter(|state| state.covers(&metadata));
+    let shortcut = state_at_close.filter(|state| state.covers(&metadata));
     // A database gets its incarnation, the id of this life of its name, with its first commit.
-    let incarnation =
-        state_at_close.as_ref().map_or(metadata.incarnation, |state| state.incarnation);
+    let incarnation = shortcut.as_ref().map_or(metadata.incarnation, |state| state.incarnation);
     if incarnation.is_none() {
         return Ok(None);
     }
     remove_stray_pinned_files(directory, metadata.pinned)?;
     // A database file in its state at close has the pinned pages already, or later versions of them.
-    let lacks_pinned_pages = state_at_close.is_none();
-    let database = Database::open_at(id, directory, generation, metadata, state_at_close)?;
+    let lacks_pinned_pages = shortcut.is_none();
+    let database = Database::open_from(id, directory, generation, metadata, shortcut)?;
     if lacks_pinned_pages {
         database.file_writer().apply_pinned()?;
     }
     Ok(Some(database))
 }
 
-/// Removes the pinned files other than the one with the log index `named`. A crash leaves such a file if it comes before
-/// the metadata file is written.
+/// Fails if a slot whose metadata file is missing from `path` has data.
+fn check_is_empty(directory: &Path, path: PathBuf) -> Result<(), StoreError> {
+    let is_empty = fs::metadata(directory.join("database")).map_or(true, |meta| meta.len() == 0);
+    let reason = "it is missing, and the database is not empty".to_owned();
+    if is_empty { Ok(()) } else { Err(StoreError::Record { path, reason }) }
+}
+
+/// Removes the pinned files other than the one with the log index `named`, which has either of two formats. A crash
+/// leaves such a file if it comes before the metadata file is written.
 fn remove_stray_pinned_files(directory: &Path, named: Option<u64>) -> Result<(), StoreError> {
     let listing = |e| io_at("listing", directory)(e);
     let named = named.map(|index| [format!("pinned-{index}.ltx"), format!("pinned-{index}.pages")]);
@@ -197,7 +203,7 @@ fn discard_transient_files(directory: &Path) -> Result<u64, StoreError> {
         let is_wal_index = shm_generation.is_some();
         if is_wal_index {
             // Invalidate its content, so that an application that still maps it gets an error.
-            shm::close(&path).map_err(io_at("closing", &path))?;
+            shm::invalidate(&path).map_err(io_at("closing", &path))?;
         }
         // `overlay` has the uncommitted pages of a rollback-journal writer, and `record.new` is unfinished metadata.
         let is_work_file = matches!(name, "wal" | "journal" | "overlay" | "record.new");
@@ -206,7 +212,7 @@ fn discard_transient_files(directory: &Path) -> Result<u64, StoreError> {
             ["database-wal", REASON_FILE, INTACT_MARKER, OVERDUE_MARKER].contains(&name);
         // These hold the open files and locks of the previous daemon's applications.
         let is_for_resuming =
-            name.starts_with(RESTART_FILE_PREFIX) || name.starts_with(shm::LOCK_CACHE);
+            name.starts_with(RESTART_FILE_PREFIX) || name.starts_with(LOCK_CACHE_PREFIX);
         if is_wal_index || is_work_file || is_for_aside || is_for_resuming {
             remove_if_there(&path).map_err(io_at("discarding", &path))?;
         }

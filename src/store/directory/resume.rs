@@ -4,10 +4,8 @@
 //! The new daemon then cannot discard the WAL and replay the Raft log, as an ordinary start does. It *resumes* instead:
 //!
 //! 1. It reopens the WAL and the wal-index of the last *generation*, which is the number in the wal-index's file name.
-//! 2. It reads the [`RestartFile`] of that generation. There the previous daemon has saved the *progress*, which is the
-//!    last committed transaction (the *head*) with the database's checksum after it. It has also saved the *users*,
-//!    which are the open files and locks of the applications, and where the *pending commits* are, which are in the WAL
-//!    although no quorum has accepted them yet.
+//! 2. It reads the [`RestartFile`] of that generation, in which the previous daemon has saved the *progress*
+//!    ([`SavedProgress`]) and the *users*, which are the open files and locks of the applications.
 //! 3. It rebuilds the page checksums from the database file and the WAL, and compares their XOR with the saved checksum.
 
 use std::collections::BTreeMap;
@@ -27,7 +25,7 @@ use crate::files::bytes::read_full;
 use crate::files::open_files::{self, OpenFiles, RESTART_FILE_PREFIX};
 use crate::files::restart_file::{InheritedRestartState, RestartFile, RestartValue};
 use crate::location::Location;
-use crate::metadata::DatabaseMetadata;
+use crate::metadata::{DatabaseMetadata, METADATA_FILE};
 use crate::restart::{AppliedState, forget_applied};
 use crate::state::{HistoryState, WalTail};
 use litefs_py_base::Position;
@@ -51,6 +49,8 @@ pub fn resume(id: u64, directory: &Path) -> Result<Option<Database>, StoreError>
     match resume_with(id, directory, files, generation, &progress, inherited) {
         Err(why) if !is_used => {
             tracing::debug!(%why, "the log is replayed into a database that nobody has open");
+            // A state that was saved when the files were last closed is older than the files now, so the replay must not
+            // begin there.
             forget_applied(directory)?;
             Ok(None)
         }
@@ -72,10 +72,12 @@ fn saved_progress(directory: &Path) -> Option<SavedProgress> {
 
 /// What the previous daemon has saved of a database's history.
 struct SavedProgress {
+    /// The last committed transaction (the *head*) and the last one that readers see, each with the database's checksum
+    /// after it. It also has the page size, and the incarnation, which tells the database from earlier ones of its name.
     applied: AppliedState,
     /// Whether the database file was being written. Its checksum is then unknown, and the Raft log completes the write.
     was_writing_file: bool,
-    /// The pending commits at the end of the WAL.
+    /// The *pending commits* at the end of the WAL, which no quorum has accepted yet.
     tail: Option<WalTail>,
     /// The last batch of pending commits that was refused or timed out, and was undone by appending further frames.
     withdrawn_group: Option<WithdrawnGroup>,
@@ -99,7 +101,8 @@ fn resume_with(
     progress: &[u8],
     inherited: InheritedRestartState,
 ) -> Result<Database, StoreError> {
-    let path = directory.join("record");
+    // Progress that cannot be used is reported like a bad metadata file, as a `Record` error with that path.
+    let path = directory.join(METADATA_FILE);
     let unusable = |reason: String| StoreError::Record { path: path.clone(), reason };
     let SavedProgress { applied, was_writing_file, tail, withdrawn_group } =
         decode(progress).map_err(|e| unusable(e.to_string()))?;
@@ -224,7 +227,7 @@ fn add_wal_pages(
             changes.add_page(page, &bytes).map_err(|e| reading(std::io::Error::other(e)))?;
         }
     }
-    // Only the checksums of the preview are used, so its transaction number does not matter.
+    // `preview` computes the checksums after the changes, and `adopt` stores them. The transaction number does not matter.
     let preview = table.preview(&changes, head.position, head.position.txid);
     table.adopt(&preview);
     Ok(table)

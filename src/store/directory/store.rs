@@ -14,9 +14,10 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
-use super::aside_list::{self, Aside};
+use super::aside_list;
 use super::names::{DELETED, NEW, directories, number_after};
 use super::recovery::{Slot, Start, open_all};
+use super::set_aside::Aside;
 use crate::database::Database;
 use crate::error::{StoreError, io_at};
 use crate::files::page_file::PageFile;
@@ -198,6 +199,7 @@ impl Store {
     }
 
     /// Creates an empty database. Only this node knows it until the first commit.
+    // RENAME create_slot -> create_empty
     pub fn create_slot(&self, name: &DatabaseName) -> Result<Arc<Database>, StoreError> {
         let mut slots = self.slots.lock();
         let id = slots.allocate_slot();
@@ -213,7 +215,7 @@ impl Store {
 
     /// Creates a database from the files that `fill` puts into its directory. After a crash it exists completely, or
     /// not at all.
-    fn open_new(
+    fn create_atomically(
         &self,
         fill: impl FnOnce(&Path) -> Result<DatabaseMetadata, StoreError>,
     ) -> Result<Arc<Database>, StoreError> {
@@ -285,7 +287,7 @@ impl Store {
             pages: pages.pages,
             pinned: None,
         };
-        let database = self.open_new(|unfinished| {
+        let database = self.create_atomically(|unfinished| {
             let file = unfinished.join("database");
             durable::move_file(&pages.path, &file)
                 .map_err(io_at("putting a snapshot in place", &file))?;

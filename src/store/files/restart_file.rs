@@ -11,10 +11,11 @@
 //! its two buffers, so that the other one is always complete. A buffer begins with an *item*, which is a sequence
 //! number, a length, a checksum and the bytes. A reader takes the valid item with the later sequence number.
 //!
-//! Region 0 has the six buffers, two for each value. Only [`RestartValue::Users`], the *users*, can outgrow its buffers.
-//! Its buffer 0 then continues in the regions 1, 3, 5 and so on, and its buffer 1 in the regions 2, 4, 6.
+//! Region 0 has the six buffers, two for each value. Only [`RestartValue::Users`], the list of the applications' open
+//! files and locks, can outgrow its buffers. Its buffer 0 then continues in the regions 1, 3, 5 and so on, and its buffer
+//! 1 in the regions 2, 4, 6.
 //!
-//! The users change with every lock, and writing them whole each time would be slow. So the caller can append small
+//! That list changes with every lock, and writing all of it each time would be slow. So the caller can append small
 //! *changes* instead, each as a further item in the same buffer:
 //!
 //! ```text
@@ -43,8 +44,8 @@ const LENGTH_WORD: usize = 1;
 /// A checksum over the sequence number, the length and the bytes.
 const CHECKSUM_WORD: usize = 2;
 
-/// The changes may take as many words as the whole users do, plus this many. After that the users are written whole
-/// again. So the cost of writing them whole never exceeds that of the changes before it.
+/// The changes may take as many words as the list of users does, plus this many. After that the whole list is written
+/// again. So the cost of writing it never exceeds that of the changes before it.
 const CHANGE_WORDS_MIN: usize = 1024;
 
 /// A value in the file.
@@ -79,14 +80,15 @@ impl RestartValue {
         }
     }
 
-    /// Translates a word of buffer 0 or 1 to a region of the file and a word in that. A value that is longer than its
-    /// buffer continues in further regions, which alternate between the two buffers.
-    fn word(self, buffer: usize, word: usize) -> (usize, usize) {
+    /// Translates the `index` of a word in buffer 0 or 1 to a region of the file and an index in that.
+    fn locate(self, buffer: usize, index: usize) -> (usize, usize) {
         let Layout { start, buffer_words } = self.layout();
-        match word.checked_sub(buffer_words) {
-            None => (0, start + buffer * buffer_words + word),
-            Some(beyond) => (1 + buffer + beyond / REGION_WORDS * 2, beyond % REGION_WORDS),
-        }
+        let Some(beyond) = index.checked_sub(buffer_words) else {
+            return (0, start + buffer * buffer_words + index);
+        };
+        // The buffer continues in further regions, which alternate between the two buffers.
+        let first_region = 1 + buffer;
+        (first_region + 2 * (beyond / REGION_WORDS), beyond % REGION_WORDS)
     }
 }
 
@@ -123,7 +125,7 @@ pub struct RestartFile {
 /// The mapping, and what the next write has to know.
 struct Writer {
     view: ShmView,
-    /// Where the next change of the users can go. It is `None` if they have to be written whole first.
+    /// Where the next change of the users can go. It is `None` if the whole list has to be written first.
     room: Option<Room>,
 }
 
@@ -167,15 +169,17 @@ impl RestartFile {
         let sequence = last_sequence.wrapping_add(1).max(1);
         let address = Address { value, buffer: older, start: 0 };
         let end = self.store(&mut writer.view, address, sequence, bytes)?;
-        // Empty users mean that no application has the database open. No change is appended to those.
+        // An empty list means that no application has the database open. No change is appended to that.
         if value == RestartValue::Users && !bytes.is_empty() {
-            writer.room = Some(Room { buffer: older, words: end..2 * end + CHANGE_WORDS_MIN });
+            let list_words = end;
+            let change_words = list_words + CHANGE_WORDS_MIN;
+            writer.room = Some(Room { buffer: older, words: end..end + change_words });
         }
         Ok(())
     }
 
-    /// Appends a change to the users. Returns false if the caller has to write them whole instead. No further change is
-    /// accepted until it has.
+    /// Appends a change to the list of users. Returns false if the caller has to write the whole list instead. No further
+    /// change is accepted until it has.
     pub fn append(&self, change: &[u8]) -> bool {
         let Writer { view, room, .. } = &mut *self.writer.lock();
         let Some(Room { buffer, words }) = room.take() else { return false };
@@ -201,13 +205,14 @@ impl RestartFile {
     ) -> io::Result<usize> {
         let Address { value, buffer, start } = address;
         let end = start + item_words(bytes.len());
-        // Size the file as for buffer 1, whose regions come after those of buffer 0, so that it fits either buffer.
-        let (last_region, _) = value.word(1, end);
+        // Size the file as for buffer 1, whose regions come after those of buffer 0, so that it fits either buffer. The file
+        // also has to have the word after the item, which `load` tests.
+        let (last_region, _) = value.locate(1, end);
         if last_region >= view.regions() {
             *view = self.shm.grow(last_region + 1)?;
         }
         let store_word = |index: usize, word: u32| {
-            let (region, in_region) = value.word(buffer, start + index);
+            let (region, in_region) = value.locate(buffer, start + index);
             view.store(region, in_region, word);
         };
         let (words, rest) = bytes.as_chunks::<4>();
@@ -273,12 +278,12 @@ fn is_newer(sequence: u32, other: u32) -> bool {
 fn load(view: &ShmView, Address { value, buffer, start }: Address) -> Option<Item> {
     // Returns `None` beyond the end of the file.
     let load_word = |index: usize| {
-        let (region, in_region) = value.word(buffer, start + index);
+        let (region, in_region) = value.locate(buffer, start + index);
         (region < view.regions()).then(|| view.load(region, in_region))
     };
     let sequence = load_word(SEQUENCE_WORD).filter(|sequence| *sequence != 0)?;
     let len = load_word(LENGTH_WORD)? as usize;
-    // A length that reaches beyond the file is garbage.
+    // A length that reaches beyond the file is garbage. `store` makes sure that the word after a real item exists.
     load_word(item_words(len))?;
     let words = (ITEM_HEAD_WORDS..item_words(len)).filter_map(load_word).flat_map(u32::to_ne_bytes);
     let bytes: Vec<u8> = words.take(len).collect();
@@ -288,7 +293,7 @@ fn load(view: &ShmView, Address { value, buffer, start }: Address) -> Option<Ite
 
 /// Reads the sequence number with which a buffer begins.
 fn sequence_in(view: &ShmView, value: RestartValue, buffer: usize) -> u32 {
-    let (region, word) = value.word(buffer, SEQUENCE_WORD);
+    let (region, word) = value.locate(buffer, SEQUENCE_WORD);
     view.load(region, word)
 }
 
@@ -341,7 +346,7 @@ mod tests {
             file.write(RestartValue::Users, bytes).unwrap();
         }
         // The process is killed after it has written one word of a third value over the first value.
-        let (region, word) = RestartValue::Users.word(0, ITEM_HEAD_WORDS);
+        let (region, word) = RestartValue::Users.locate(0, ITEM_HEAD_WORDS);
         file.writer.lock().view.store(region, word, 7);
         assert_eq!(file.read(RestartValue::Users).as_deref(), Some(&b"other"[..]));
     }
@@ -365,7 +370,7 @@ mod tests {
         assert!(file.append(b"kept") && file.append(b"torn"));
         let writer = file.writer.lock();
         let room = writer.room.as_ref().unwrap();
-        let (region, word) = RestartValue::Users.word(room.buffer, room.words.start - 1);
+        let (region, word) = RestartValue::Users.locate(room.buffer, room.words.start - 1);
         writer.view.store(region, word, 7);
         assert_eq!(changes(), [b"kept"]);
         assert!(!RestartFile::reopen(&path).unwrap().append(b"by another daemon"));

@@ -7,8 +7,8 @@
 //! file. Without it, the daemon has to map the file *through the mount* too. A page fault then waits for one of the
 //! daemon's own FUSE worker threads, which explains most of the precautions below.
 //!
-//! To *close* a wal-index is not to close its file. It means to write a header with a version that no SQLite knows, so
-//! that every connection that still maps it fails with `SQLITE_CANTOPEN`.
+//! To *invalidate* a wal-index is to write a header with a version that no SQLite knows (`closed_header_bytes`), so that
+//! every connection that still maps it fails with `SQLITE_CANTOPEN`.
 //!
 //! # Rules
 //!
@@ -36,10 +36,6 @@ use rustix::fs::{FallocateFlags, fallocate};
 use litefs_py_logic::sqlite::IndexMemory;
 use litefs_py_logic::sqlite::wal_index::{self, REGION_SIZE, SLOTS, slot_offset};
 
-/// The prefix of the files in which programs that load the project's SQLite extension cache their locks. These are
-/// [`Shm`] files too.
-pub const LOCK_CACHE: &str = "locks-";
-
 /// 32-bit words of a region.
 const WORDS: usize = REGION_SIZE / 4;
 
@@ -52,7 +48,7 @@ const REGIONS_IN_ADVANCE: usize = 32;
 pub struct Shm {
     path: PathBuf,
     /// The file grows by this many regions at a time, so that it always ends with a whole page of memory.
-    step: usize,
+    regions_per_page: usize,
     /// The file itself, not opened through the mount: reading its size never waits for the daemon.
     backing: File,
     mapped: Mutex<Mapped>,
@@ -81,7 +77,8 @@ impl Region {
     }
 }
 
-/// Access to the regions that were mapped when the view was made. They stay mapped as long as it exists.
+/// Access to the regions that were mapped when the view was made. They stay mapped as long as it exists. A view may be
+/// used on any thread: `MmapRaw` is `Send` and `Sync`, and all access is atomic.
 #[derive(Clone)]
 pub struct ShmView(Vec<Region>);
 
@@ -104,8 +101,8 @@ impl Shm {
         let file = File::options().read(true).write(true).create_new(true).open(path)?;
         let backing = file.try_clone()?;
         let mapped = Mutex::new(Mapped { file, through_mount: false, regions: Vec::new() });
-        let step = regions_per_page(page_size);
-        let shm = Self { path: path.to_owned(), step, backing, mapped };
+        let regions_per_page = regions_per_page(page_size);
+        let shm = Self { path: path.to_owned(), regions_per_page, backing, mapped };
         match shm.grow(1) {
             Ok(_) => Ok(shm),
             Err(error) => {
@@ -121,8 +118,8 @@ impl Shm {
         let file = File::options().read(true).write(true).open(path)?;
         let backing = file.try_clone()?;
         let mapped = Mutex::new(Mapped { file, through_mount: false, regions: Vec::new() });
-        let step = regions_per_page(rustix::param::page_size());
-        Ok(Self { path: path.to_owned(), step, backing, mapped })
+        let regions_per_page = regions_per_page(rustix::param::page_size());
+        Ok(Self { path: path.to_owned(), regions_per_page, backing, mapped })
     }
 
     pub fn path(&self) -> &Path {
@@ -131,6 +128,7 @@ impl Shm {
 
     /// The real file, below the mount. This takes no lock, because a FUSE worker calls it while it serves a thread that
     /// may hold the lock on the mappings.
+    // RENAME file -> backing_file
     pub fn file(&self) -> &File {
         &self.backing
     }
@@ -139,7 +137,8 @@ impl Shm {
         self.mapped.lock().through_mount
     }
 
-    /// Whether anybody has a [`ShmView`], or the regions are mapped through the mount.
+    /// Whether the file has to stay open: somebody has a [`ShmView`], or the regions are mapped through the mount, where
+    /// they are never unmapped.
     pub fn is_used(&self) -> bool {
         let mapped = self.mapped.lock();
         let mut by_mapping = mapped.regions.chunk_by(|a, b| Arc::ptr_eq(&a.map, &b.map));
@@ -177,18 +176,18 @@ impl Shm {
     pub fn grow(&self, regions: usize) -> io::Result<ShmView> {
         {
             let mapped = self.mapped.lock();
-            if mapped.regions.len() >= regions.next_multiple_of(self.step) {
+            if mapped.regions.len() >= regions.next_multiple_of(self.regions_per_page) {
                 return Ok(ShmView(mapped.regions.clone()));
             }
-            let want = (regions.next_multiple_of(self.step) * REGION_SIZE) as u64;
+            let want = (regions.next_multiple_of(self.regions_per_page) * REGION_SIZE) as u64;
             let have = self.backing.metadata()?.len();
+            // If the regions are mapped through the mount, the file grows through it too, so that the kernel learns the new size.
             extend(&mapped.file, have, want)?;
         }
         self.view()
     }
 
-    /// Copies this wal-index into `other`, and closes this one ([`close`]). Nobody may write or checkpoint
-    /// meanwhile.
+    /// Copies this wal-index into `other`, and invalidates this one. Nobody may write or checkpoint meanwhile.
     pub fn move_to(&self, other: &Self) -> io::Result<()> {
         let old = self.view()?;
         let new = other.grow(old.regions())?;
@@ -196,11 +195,11 @@ impl Shm {
             let (region, word) = (index / WORDS, index % WORDS);
             new.store(region, word, old.load(region, word));
         };
-        // Closing overwrites the header, so that is copied first.
+        // Invalidating overwrites the header, so that is copied first.
         let header_words = wal_index::closed_header_bytes().len() / 4;
         (0..header_words).for_each(copy_word);
-        // Close before the read marks are copied. A reader checks the header again after it has set its mark, so one
-        // whose mark misses the copy sees the closed header and does not begin to read.
+        // Invalidate before the read marks are copied. A reader checks the header again after it has set its mark, so one whose
+        // mark misses the copy sees the invalid header and does not begin to read.
         old.close();
         (header_words..old.regions() * WORDS).for_each(copy_word);
         Ok(())
@@ -236,10 +235,10 @@ impl Drop for Mapped {
     }
 }
 
-/// Closes the wal-index of a previous daemon, which applications may still have mapped although their mount is
+/// Invalidates the wal-index of a previous daemon, which applications may still have mapped although their mount is
 /// dead. Otherwise a connection that was reading at that time would see the old state for ever, and its writes would
 /// fail with "database is busy".
-pub fn close(path: &Path) -> io::Result<()> {
+pub fn invalidate(path: &Path) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     // The file is mapped, so its size must not change.
     let header = wal_index::closed_header_bytes();
@@ -271,7 +270,8 @@ fn regions_of(len: u64) -> usize {
 }
 
 impl ShmView {
-    /// Like [`close`], for a wal-index that is mapped.
+    /// Like [`invalidate`], for a wal-index that is mapped.
+    // RENAME close -> invalidate
     pub fn close(&self) {
         for (word, bytes) in wal_index::closed_header_bytes().as_chunks().0.iter().enumerate() {
             self.store(0, word, u32::from_ne_bytes(*bytes));
@@ -337,8 +337,6 @@ impl IndexMemory for ShmView {
         fence(Ordering::SeqCst);
     }
 }
-
-// A view may be used on any thread: `MmapRaw` is `Send` and `Sync`, and all access is atomic.
 
 #[cfg(test)]
 mod tests {

@@ -4,29 +4,29 @@
 //! Each transaction is an entry of the Raft log, and leads to a *position*: a transaction number with the checksum of
 //! the database after it. [`History`] computes and checks that position, and then records the transaction:
 //!
-//! | The transaction was | Method | Advances |
-//! |---|---|---|
-//! | written to the WAL by a local SQLite | [`History::record_local_commit`] | the head |
-//! | appended to the WAL by the daemon | [`History::publish_appended`] | the head and `visible` |
-//! | written into the database file | [`History::record_file_write`] | the head and `visible` |
+//! | The transaction was | When | Method | Advances |
+//! |---|---|---|---|
+//! | written to the WAL by a local SQLite | WAL mode, local writer | [`History::record_local_commit`] | the head |
+//! | appended to the WAL by the daemon | WAL mode, from the Raft log | [`History::publish_appended`] | both |
+//! | written into the database file | rollback-journal mode, some snapshots | [`History::record_file_write`] | both |
 //!
-//! In the first case, `visible` follows when SQLite *publishes* the transaction, by adding its frames to the wal-index.
-//! Each of the three also updates the page checksums, and saves the state for the next daemon.
+//! All three methods also update the page checksums, and save the state for the next daemon. After a local commit,
+//! `visible` follows when SQLite *publishes* the transaction, by adding its frames to the wal-index.
 //!
-//! The submodules have the other methods: [`publish`] for a writer that dies before it publishes, [`tail`] for commits
-//! that are published before the Raft log has accepted them, [`recovery`] for the replay at a start, and [`progress`]
-//! for the saved state.
+//! The submodules have the other methods: [`publish`] for a writer that dies before it publishes, [`tail`] and
+//! [`withdrawn_group`] for commits that are published before the Raft log has accepted them, [`recovery`] for the replay
+//! at a start, and [`progress`] for the saved state.
 
 mod progress;
 mod publish;
 mod recovery;
 mod tail;
+mod withdrawn_group;
 
 use std::mem;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use self::progress::MainFile;
 use super::changed_pages::{OldPages, PageWatch};
 use super::checksums::{PageChanges, Preview};
 use super::error::StoreError;
@@ -69,6 +69,7 @@ impl History {
     }
 
     /// Like [`Self::state`], but first advances `visible` if the wal-index shows that the head was published.
+    // RENAME fresh_state -> state_after_polling_wal_index
     pub(crate) fn fresh_state(&self) -> impl Deref<Target = HistoryState> {
         let mut state = self.state.lock();
         self.poll_wal_index(&mut state);
@@ -112,11 +113,13 @@ impl History {
     }
 
     /// The Raft log entry of the last committed transaction.
+    // RENAME applied -> head_entry
     pub fn applied(&self) -> EntryId {
         self.state.lock().head.entry
     }
 
-    /// Returns [`Self::applied`] and [`Self::head_position`] under one lock, so that both belong to the same transaction.
+    /// Returns [`Self::head_entry`] and [`Self::head_position`] under one lock, so that both belong to the same transaction.
+    // RENAME applied_and_head -> head_entry_and_position
     pub fn applied_and_head(&self) -> (EntryId, Position) {
         let head = self.state.lock().head;
         (head.entry, head.position)
@@ -153,8 +156,9 @@ impl History {
         (pgno <= state.table.pages()).then(|| state.table.get(pgno))
     }
 
-    /// Whether the database has this page of a snapshot already, so that it need not be written. Always false for page
-    /// 1, because the snapshot is installed as a transaction, which needs at least one page.
+    /// Whether a page of a snapshot need not be written, because the database has it already. Always false for page 1,
+    /// because the snapshot is installed as a transaction, which needs at least one page.
+    // RENAME has_page -> can_skip_snapshot_page
     pub(crate) fn has_page(&self, page_size: u32, pgno: u32, page: &[u8]) -> bool {
         let sum = page_checksum(pgno, page);
         let state = self.state.lock();
@@ -264,7 +268,7 @@ impl History {
             pages: preview.pages,
             tip: Some(tip),
         };
-        self.write_progress(&state, MainFile::Unchanged);
+        self.save_for_next_daemon(&state);
         Ok(())
     }
 
@@ -319,7 +323,7 @@ impl History {
         }
         state.head = HistoryPoint { entry, position: preview.position, pages: preview.pages, tip };
         state.visible = state.head;
-        self.write_progress(state, MainFile::Unchanged);
+        self.save_for_next_daemon(state);
     }
 
     fn wal(&self) -> LiveWal<'_> {

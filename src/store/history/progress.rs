@@ -14,8 +14,8 @@ const PROGRESS_BYTES: usize = 256;
 /// Whether the database file is being written, as the next daemon has to know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MainFile {
-    Unchanged,
-    Changing,
+    Complete,
+    BeingWritten,
 }
 
 impl History {
@@ -40,7 +40,7 @@ impl History {
 
     /// Saves the progress for the next daemon.
     pub(crate) fn save_progress(&self) {
-        self.write_progress(&self.state.lock(), MainFile::Unchanged);
+        self.write_progress(&self.state.lock(), MainFile::Complete);
     }
 
     /// Opens the files and saves the progress, so that the next daemon can resume. Call this before the database is
@@ -58,14 +58,19 @@ impl History {
     /// during that write, the file has only some of the pages. The next daemon then writes all of them from the Raft
     /// log.
     pub(crate) fn save_before_file_write(&self) {
-        self.write_progress(&self.state.lock(), MainFile::Changing);
+        self.write_progress(&self.state.lock(), MainFile::BeingWritten);
+    }
+
+    /// Like [`Self::save_progress`], for a caller that has locked the state.
+    pub(super) fn save_for_next_daemon(&self, state: &HistoryState) {
+        self.write_progress(state, MainFile::Complete);
     }
 
     /// Encodes the progress into the mapped file. `directory/resume.rs` decodes these four values in this order.
     pub(super) fn write_progress(&self, state: &HistoryState, file: MainFile) {
         let progress = (
             AppliedState::from_state(state),
-            file == MainFile::Changing,
+            file == MainFile::BeingWritten,
             state.tail,
             state.withdrawn_group,
         );

@@ -12,7 +12,6 @@
 //!   same frames to the wal-index twice and erases live ones.
 
 use super::History;
-use super::progress::MainFile;
 use crate::error::StoreError;
 use crate::state::{HistoryState, TailStage};
 use litefs_py_logic::sqlite::{IndexHeader, WalTip, wal_index};
@@ -64,7 +63,7 @@ impl History {
         if let Some(tail) = &mut state.tail {
             tail.is_published = true;
         }
-        self.write_progress(&state, MainFile::Unchanged);
+        self.save_for_next_daemon(&state);
         Ok(())
     }
 
@@ -78,7 +77,7 @@ impl History {
         let live = self.wal().header_view().and_then(|view| self.wal().live_header(&view));
         if live.is_ok_and(|live| live.salts == tip.salts && live.max_frame >= tip.frame) {
             state.visible = state.head;
-            self.write_progress(state, MainFile::Unchanged);
+            self.save_for_next_daemon(state);
         }
     }
 

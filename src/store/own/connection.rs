@@ -16,7 +16,8 @@
 //!   The stored database changes only when that entry is applied.
 //!
 //! SQLite keeps its page cache between transactions as long as the change counter in page 1 stays the same. The view
-//! therefore shows a counter of its own, and raises it whenever the content differs from what SQLite has cached.
+//! therefore shows a counter of its own. The connection remembers which content SQLite has cached ([`CachedState`]), and
+//! `set_overlay` raises the counter if the next transaction is to see another.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -27,11 +28,14 @@ use parking_lot::Mutex;
 use rusqlite::Connection;
 
 use super::vfs::connect;
+use super::view::{Base, DatabaseView};
 use crate::database::Database;
 use crate::error::StoreError;
-use crate::read::point::ReadPoint;
-use litefs_py_base::{Incarnation, Position, Txid};
+use litefs_py_base::{Checksum, Incarnation, Position, Txid};
 use litefs_py_logic::ltx::{Encoder, Header, LtxError, WalSpan, lock_page, page_checksum};
+
+/// The serial number of an [`OwnPages`] that has never had a page.
+const NO_OVERLAY: u64 = 0;
 
 /// The last serial number that was given to the content of an [`OwnPages`].
 static LAST_SERIAL: AtomicU64 = AtomicU64::new(0);
@@ -139,12 +143,13 @@ impl OwnConnection {
         !view.written.is_empty() || !view.overlay.is_unset()
     }
 
-    /// Takes the overlay and the written pages as one transaction. Returns `None` if the stored database has moved past
-    /// the base in the meantime, because the Raft log would refuse the transaction.
+    /// Takes the overlay and the written pages as one transaction. Returns `None`, and drops them, if the stored database
+    /// has moved past the base in the meantime, because the Raft log would refuse the transaction.
     pub fn take_transaction(&mut self) -> Option<OwnTransaction> {
         let mut view = self.view.lock();
         let mut written = view.take_changes();
         let pages = view.pages;
+        // SQLite's cache has the pages that were just taken. It is of no use unless they become a transaction.
         self.cached = None;
         let (incarnation, base, base_pages) = match &view.base {
             Some(Base { point, .. }) => (point.incarnation, point.position, point.pages),
@@ -155,25 +160,10 @@ impl OwnConnection {
         for pgno in (base_pages + 1..=pages).filter(|pgno| *pgno != lock_page(PAGE_SIZE)) {
             written.entry(pgno).or_insert_with(|| vec![0; PAGE_SIZE as usize]);
         }
-        // The checksum is the XOR (`toggle`) of those of all pages. Add the written pages. Then take out the stored
-        // pages that they replace, and those that are cut off.
-        let mut checksum = written
-            .iter()
-            .fold(base.checksum, |sum, (pgno, page)| sum.toggle(page_checksum(*pgno, page)));
-        if let Some(Base { database, .. }) = &view.base {
-            let state = database.history().state();
-            if state.head.position != base {
-                return None;
-            }
-            let replaced = written.range(..=base_pages).map(|(pgno, _)| *pgno);
-            let cut_off = (pages + 1..=base_pages).filter(|pgno| *pgno != lock_page(PAGE_SIZE));
-            checksum = replaced
-                .chain(cut_off)
-                .fold(checksum, |sum, pgno| sum.toggle(state.table.get(pgno)));
-        }
+        let checksum = checksum_after(view.base.as_ref(), &written, pages)?;
         let new = Position { txid: Txid(base.txid.0 + 1), checksum };
         // Once the transaction is applied, SQLite's cache equals the stored database without an overlay.
-        self.cached = Some(CachedState { position: new, overlay_serial: 0 });
+        self.cached = Some(CachedState { position: new, overlay_serial: NO_OVERLAY });
         Some(OwnTransaction { incarnation, base, new, pages, grows: pages > base_pages, written })
     }
 
@@ -188,6 +178,29 @@ impl OwnConnection {
         view.overlay = OwnPages::default();
         view.corrupt.take()
     }
+}
+
+/// The checksum of a database of `pages` pages, in which `written` replaces or extends those of `base`. Returns `None`
+/// if `base` is not the last committed state any more, because only that has its page checksums stored.
+fn checksum_after(
+    base: Option<&Base>,
+    written: &BTreeMap<u32, Vec<u8>>,
+    pages: u32,
+) -> Option<Checksum> {
+    // The checksum is the XOR (`toggle`) of those of all pages. Add the written pages.
+    let base_checksum = base.map_or(Position::EMPTY, |base| base.point.position).checksum;
+    let checksum = written
+        .iter()
+        .fold(base_checksum, |sum, (pgno, page)| sum.toggle(page_checksum(*pgno, page)));
+    let Some(Base { database, point }) = base else { return Some(checksum) };
+    // Take out the stored pages that they replace, and those that are cut off.
+    let state = database.history().state();
+    if state.head.position != point.position {
+        return None;
+    }
+    let replaced = written.range(..=point.pages).map(|(pgno, _)| *pgno);
+    let cut_off = (pages + 1..=point.pages).filter(|pgno| *pgno != lock_page(PAGE_SIZE));
+    Some(replaced.chain(cut_off).fold(checksum, |sum, pgno| sum.toggle(state.table.get(pgno))))
 }
 
 impl OwnTransaction {
@@ -227,118 +240,18 @@ pub struct OwnPages {
     pub(super) by_number: Arc<BTreeMap<u32, Arc<[u8]>>>,
     /// The size of the database with these pages, in pages.
     pub(super) database_pages: u32,
-    /// A number that identifies this content within the process. It is 0 if there are no pages.
+    /// A number that identifies this content within the process, or [`NO_OVERLAY`].
     pub(super) serial: u64,
 }
 
 impl OwnPages {
     /// Whether no page was ever moved into this overlay.
     fn is_unset(&self) -> bool {
-        self.serial == 0
+        self.serial == NO_OVERLAY
     }
 
     /// The size of the changed pages, in bytes.
     pub fn bytes(&self) -> u64 {
         self.by_number.len() as u64 * u64::from(PAGE_SIZE)
-    }
-}
-
-/// The stored database that a view is based on, and the read transaction that holds it at one position.
-pub struct Base {
-    database: Arc<Database>,
-    point: ReadPoint,
-}
-
-/// The database file as an [`OwnConnection`]'s SQLite sees it.
-#[derive(Default)]
-pub struct DatabaseView {
-    /// The lowest layer, or `None` if the database does not exist yet.
-    pub base: Option<Base>,
-    /// The pages that lie between `base` and `written`.
-    pub overlay: OwnPages,
-    pub written: BTreeMap<u32, Vec<u8>>,
-    /// The size of the file, in pages.
-    pub pages: u32,
-    /// The change counter that SQLite sees. SQLite keeps its cache until this changes (`sqlite3PagerSharedLock`,
-    /// pager.c).
-    pub counter: u32,
-    /// The number of a corrupt page that was read.
-    pub corrupt: Option<u32>,
-}
-
-impl DatabaseView {
-    /// Reads a page from the highest layer that has it. Returns `None` if it cannot be read or is corrupt.
-    pub fn read(&mut self, pgno: u32) -> Option<Vec<u8>> {
-        let overlay = || self.overlay.by_number.get(&pgno).map(|page| page.to_vec());
-        let changed = self.written.get(&pgno).cloned().or_else(overlay);
-        let mut page = changed.or_else(|| self.read_base(pgno))?;
-        if pgno == 1 {
-            // File format 1.3: show rollback-journal mode, and set the change counter and the version-valid-for number.
-            page[18..20].fill(1);
-            page[24..28].copy_from_slice(&self.counter.to_be_bytes());
-            page[92..96].copy_from_slice(&self.counter.to_be_bytes());
-        }
-        Some(page)
-    }
-
-    /// Takes the pages of the overlay and the written ones, merged.
-    ///
-    /// SQLite raises the change counter in page 1 with each transaction, but nothing reads the stored counter. So page 1
-    /// is left out if only the counter has changed, unless it is the only page.
-    pub fn take_changes(&mut self) -> BTreeMap<u32, Vec<u8>> {
-        let mut written = std::mem::take(&mut self.written);
-        for (pgno, page) in self.overlay.by_number.range(..=self.pages) {
-            written.entry(*pgno).or_insert_with(|| page.to_vec());
-        }
-        // The ranges are all of page 1 except the change counter (24..28) and the version-valid-for number (92..96).
-        if let (Some(new), Some(old)) = (written.get(&1), self.read_base(1))
-            && [0..24, 28..92, 96..PAGE_SIZE as usize]
-                .into_iter()
-                .all(|range| new[range.clone()] == old[range])
-            && written.len() > 1
-        {
-            written.remove(&1);
-        }
-        written
-    }
-
-    /// Reads a page of the stored database and verifies its checksum. Pages beyond its end are zeros.
-    fn read_base(&mut self, pgno: u32) -> Option<Vec<u8>> {
-        let mut page = vec![0; PAGE_SIZE as usize];
-        let Some(Base { database, point }) = &self.base else { return Some(page) };
-        if pgno > point.pages {
-            return Some(page);
-        }
-        point.locations.read_page(pgno, &mut page).ok()?;
-        let checksum = page_checksum(pgno, &page);
-        let (expected_checksum, last_position) = {
-            let state = database.history().state();
-            (state.table.get(pgno), state.head.position)
-        };
-        if checksum != expected_checksum {
-            // The table is that of the last commit, so the page may be intact and merely older. The scrubber finds out.
-            // A corrupt page must not get into a transaction, which would spread it to all nodes.
-            // If the scrubber cannot tell, only an outdated base may keep the page, because no commit builds on that.
-            let is_base_current = point.position == last_position;
-            if database.scrubber().is_corrupt(pgno).unwrap_or(is_base_current) {
-                self.corrupt = Some(pgno);
-                return None;
-            }
-            // Read again, in case the page was corrupt and has just been repaired.
-            point.locations.read_page(pgno, &mut page).ok()?;
-        }
-        Some(page)
-    }
-
-    /// Keeps a page that SQLite writes. For page 1, this undoes what [`Self::read`] has shown of the journal mode.
-    pub fn write(&mut self, pgno: u32, mut page: Vec<u8>) {
-        if pgno == 1 {
-            // SQLite has raised the change counter, and keeps its cache only if it reads the same value next time.
-            self.counter = u32::from_be_bytes([page[24], page[25], page[26], page[27]]);
-            // The stored database is in WAL mode, so that readers never wait.
-            page[18..20].fill(2);
-        }
-        self.written.insert(pgno, page);
-        self.pages = self.pages.max(pgno);
     }
 }

@@ -6,5 +6,6 @@
 
 mod connection;
 mod vfs;
+mod view;
 
 pub use connection::{OwnConnection, OwnPages, OwnTransaction};

@@ -18,7 +18,8 @@ use rusqlite::config::DbConfig;
 use rusqlite::ffi::{self, SQLITE_OK, sqlite3_file, sqlite3_vfs};
 use rusqlite::{Connection, OpenFlags};
 
-use super::connection::{DatabaseView, PAGE_SIZE};
+use super::connection::PAGE_SIZE;
+use super::view::DatabaseView;
 
 const NAME: &CStr = c"litefs-py-view";
 

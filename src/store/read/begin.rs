@@ -22,7 +22,7 @@ use litefs_py_logic::sqlite::locks::{PENDING, READ0, READERS, SHARED_FIRST, SHAR
 use litefs_py_logic::sqlite::{IndexHeader, IndexMemory, wal_index};
 
 impl Readers<'_> {
-    /// Begins to read what a new SQLite reader would see now.
+    /// Begins to read the head, with the locks of an SQLite reader.
     pub(crate) fn begin_read(&self) -> Result<ReadPoint, StoreError> {
         match self.journal_choice.journal_mode()? {
             JournalMode::Wal => self.begin_wal_read(),
@@ -32,7 +32,7 @@ impl Readers<'_> {
 
     /// Begins to read in WAL mode, with the steps and the locks of `walTryBeginRead`.
     fn begin_wal_read(&self) -> Result<ReadPoint, StoreError> {
-        let locks = self.ports.locks();
+        let locks = self.services.locks();
         let files = self.handles.files()?;
         let owner = new_lock_owner();
         let shared = self.lock_shared(owner)?;
@@ -134,18 +134,20 @@ impl Readers<'_> {
         Ok(locked_point(&state, locations, vec![lock]))
     }
 
-    /// Begins to read in rollback-journal mode without a lock, so that writers go on. A page may be wrong then: compare
-    /// each with the checksums that this returns.
+    /// Begins to read in rollback-journal mode without a lock, so that writers go on. Each later commit saves the pages that
+    /// it overwrites for this reader (`old_pages`). No lock guarantees the result, though, so the caller has to compare each
+    /// page with the checksums that this returns.
     pub(crate) fn begin_unlocked_read(&self) -> Result<(ReadPoint, Vec<u64>), StoreError> {
         let files = self.handles.files()?;
-        // No local COMMIT may be half written into the file while this reader registers for the overwritten pages.
+        // No local COMMIT may be half written into the file while this reader signs up for those pages. `overlay` is what
+        // writes such commits.
         let _no_commit = self.overlay.pause();
-        let (state, old) = self.history.state_with_old_pages();
+        let (state, old_pages) = self.history.state_with_old_pages();
         let head = state.head;
         let locations =
             PageLocations::new(self.handles.location(), files, state.table.page_size(), None);
         let point = ReadPoint {
-            locations: PageLocations { overwritten: Some(old), ..locations },
+            locations: PageLocations { overwritten: Some(old_pages), ..locations },
             position: head.position,
             entry: head.entry,
             incarnation: state.incarnation,
@@ -158,7 +160,7 @@ impl Readers<'_> {
     /// Takes the SHARED lock on the database file. Every reader holds it, also in WAL mode. It
     /// keeps out everybody who would change the file in place.
     fn lock_shared(&self, owner: u64) -> Result<HeldLock, StoreError> {
-        let locks = self.ports.locks();
+        let locks = self.services.locks();
         let file = LockFile::Database;
         let pending = ByteRange { start: PENDING, end: PENDING };
         let range = ByteRange { start: SHARED_FIRST, end: SHARED_FIRST + SHARED_SIZE - 1 };
@@ -197,7 +199,8 @@ fn is_last_committed_frame(
     }
 }
 
-/// Describes a read with `locks`. The caller has checked that the head is published, so `state.visible` is the head.
+/// Describes a read with `locks`. `state.visible` is the last published transaction, and the caller has checked that
+/// this is the head.
 fn locked_point(state: &HistoryState, locations: PageLocations, locks: Vec<HeldLock>) -> ReadPoint {
     ReadPoint {
         locations,

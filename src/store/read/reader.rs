@@ -3,16 +3,18 @@
 //! Each read sees the database at one *position*, which is a transaction number with the checksum after it. It sees
 //! only what the Raft log has committed. The last such transaction is the *head*.
 //!
-//! | Method | Gives | With a rollback journal |
+//! | Method | Gives | In rollback-journal mode |
 //! |---|---|---|
-//! | [`Readers::image`] | an SQLite file | writers wait |
-//! | [`Readers::snapshot`] | an LTX file, the format of replicated pages | writers wait |
-//! | [`Readers::snapshot_with_sums`] | an LTX file and the page checksums | writers wait |
-//! | [`Readers::snapshot_beside_writers`] | the same | no lock |
-//! | [`Readers::read_changed`] | single pages, for an incremental copy | no lock |
+//! | [`ReadContext::image`] | an SQLite file | takes a lock, so writers wait |
+//! | [`ReadContext::snapshot`] | an LTX file, the format of replicated pages | takes a lock |
+//! | [`ReadContext::snapshot_with_sums`] | an LTX file and the page checksums | takes a lock |
+//! | [`ReadContext::snapshot_beside_writers`] | an LTX file and the page checksums | no lock; the caller checks the pages |
+//! | [`ReadContext::read_changed`] | single pages, for an incremental copy | no lock; the result checks the pages |
 //!
-//! In WAL mode, all of them hold the locks of an SQLite reader, so writers go on but cannot restart the WAL. A read
-//! without a lock is verified by the checksum of each page instead. [`super::begin`] takes the locks.
+//! In WAL mode, all of them hold the locks of an SQLite reader, so writers go on but cannot restart the WAL.
+//! [`super::begin`] takes the locks, and gives a *read point*, which says where each page is.
+//!
+//! The error `Unpublished` means that a local writer has not yet added the head to the wal-index.
 
 use super::image::Image;
 use super::incremental::IncrementalRead;
@@ -32,18 +34,19 @@ use litefs_py_base::JournalMode;
 /// How often a reader starts again because a writer or a checkpoint came in between.
 pub(super) const ATTEMPTS: u32 = 100;
 
-/// Begins the reads of one database.
+/// The parts of one database that a read needs.
+// RENAME Readers -> ReadContext
 pub struct Readers<'a> {
     /// Makes errors that name the database.
     pub(super) location: &'a Location,
     pub(super) wal: LiveWal<'a>,
     pub(super) handles: &'a FileHandles,
     /// Reaches the daemon's table of the locks on the FUSE mount.
-    pub(super) ports: &'a DaemonServices,
+    pub(super) services: &'a DaemonServices,
     /// The head and its page checksums. `history.state()` locks them, so that no transaction is recorded meanwhile.
     pub(super) history: &'a History,
     pub(super) journal_choice: &'a JournalChoice,
-    /// Writes the commits of a local rollback-journal writer into the file.
+    /// Writes the commits of a local rollback-journal writer into the file. A read without a lock pauses it while it begins.
     pub(super) overlay: &'a RollbackOverlay,
 }
 
@@ -53,7 +56,7 @@ impl<'a> Readers<'a> {
             location: database.handles().location(),
             wal: database.wal(),
             handles: database.handles(),
-            ports: database.ports(),
+            services: database.ports(),
             history: database.history(),
             journal_choice: database.journal_choice(),
             overlay: database.overlay(),
@@ -107,9 +110,10 @@ impl<'a> Readers<'a> {
         Ok((Snapshot::new(point, 0, 0)?, sums))
     }
 
-    /// Begins to read the last committed state, for an incremental copy. `watch` collects the numbers of the pages that
-    /// transactions write. This moves the numbers that it has so far into `changed`, which are the pages to copy. If
-    /// `sums` is given, it receives the checksum of each page.
+    /// Begins to read the last committed state, for an incremental copy.
+    ///
+    /// `watch` collects the numbers of the pages that transactions write. The call moves them from there into `changed`,
+    /// which so lists the pages to copy. If `sums_out` is given, it receives the checksum of each page.
     ///
     /// # Errors
     /// After `Busy` or `Unpublished`, try again in a moment. The pages that were added to `changed` remain valid.
@@ -117,7 +121,7 @@ impl<'a> Readers<'a> {
         &self,
         watch: &'a PageWatch,
         changed: &mut PageSet,
-        sums: Option<&mut Vec<u64>>,
+        sums_out: Option<&mut Vec<u64>>,
     ) -> Result<IncrementalRead<'a>, StoreError> {
         for _ in 0..ATTEMPTS {
             let reading = match self.journal_choice.journal_mode()? {
@@ -134,8 +138,8 @@ impl<'a> Readers<'a> {
             // If a transaction came in between, `changed` has its pages although the reader does not see them, and the
             // next call would miss them. So try again.
             if state.head.position == reading.position() {
-                if let Some(sums) = sums {
-                    sums.extend_from_slice(state.table.sums());
+                if let Some(sums_out) = sums_out {
+                    sums_out.extend_from_slice(state.table.sums());
                 }
                 return Ok(reading);
             }

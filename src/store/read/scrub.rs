@@ -48,7 +48,7 @@ pub struct Scrubber<'a> {
     wal: LiveWal<'a>,
     readers: Readers<'a>,
     handles: &'a FileHandles,
-    ports: &'a DaemonServices,
+    services: &'a DaemonServices,
     /// Has the checksum of every page.
     history: &'a History,
     /// Knows the journal mode in which this node uses the database.
@@ -64,7 +64,7 @@ impl<'a> Scrubber<'a> {
             wal: database.wal(),
             readers: database.readers(),
             handles: database.handles(),
-            ports: database.ports(),
+            services: database.ports(),
             history: database.history(),
             choice: database.journal_choice(),
             overlay: database.overlay(),
@@ -199,13 +199,13 @@ impl<'a> Scrubber<'a> {
         main.write_all_at(bytes, offset).map_err(repairing)?;
         main.sync_data().map_err(repairing)?;
         // The kernel may have cached the corrupt page for the mount.
-        self.ports.cache().invalidate(offset, u64::from(size));
+        self.services.cache().invalidate(offset, u64::from(size));
         Ok(true)
     }
 
     /// Takes SQLite's checkpoint lock.
     fn keep_checkpoints_out(&self) -> Result<HeldLock, StoreError> {
-        let locks = self.ports.locks();
+        let locks = self.services.locks();
         let owner = new_lock_owner();
         let range = ByteRange { start: CKPT, end: CKPT };
         if !locks.lock(owner, LockFile::Shm, range, LockKind::Exclusive) {

@@ -15,7 +15,7 @@ use litefs_py_logic::locks::LockTable;
 
 pub const PAGE_BYTES: usize = 4096;
 
-/// The ports of the fixture: a lock table in memory, and a cache that notes what it is told.
+/// The services of the fixture: a lock table in memory, and a cache that notes what it is told.
 #[derive(Default)]
 pub struct Mount {
     database_locks: Mutex<LockTable<u64>>,
