@@ -144,7 +144,7 @@ impl Database {
     }
 
     /// The connections to the daemon's lock table, the kernel's cache of the mount, and the Raft log.
-    // RENAME services -> services
+    // RENAME ports -> services
     pub fn ports(&self) -> &DaemonServices {
         &self.services
     }

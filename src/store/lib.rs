@@ -12,7 +12,7 @@
 //! |---|---|
 //! | [`directory`] | [`Store`] has all databases of a node, and those that it has set aside for the operator. |
 //! | `database` | [`Database`] is one database, and owns the parts below. |
-//! | `location`, `services` | Its name and directory, and what it needs from the mount and the Raft log ([`DaemonServices`]) |
+//! | `location`, `ports` | Its name and directory, and what it needs from the mount and the Raft log ([`DaemonServices`]) |
 //! | `file_handles`, `live_wal` | [`FileHandles`] opens its files, and [`LiveWal`] works on the wal-index. |
 //! | `history`, `state`, `metadata` | Its positions, in memory ([`History`]) and on disk |
 //! | `checksums`, `checksum_file` | The checksum of every page |

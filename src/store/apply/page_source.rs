@@ -69,6 +69,6 @@ impl ZeroPages {
 
     /// The next page to fill after the transaction's last page.
     pub fn next_remaining(&mut self) -> Option<u32> {
-        self.before(self.commit.saturating_add(1))
+        self.next_before(self.commit.saturating_add(1))
     }
 }

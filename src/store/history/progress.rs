@@ -13,7 +13,7 @@ const PROGRESS_BYTES: usize = 256;
 
 /// Whether the database file is being written, as the next daemon has to know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MainFile {
+enum MainFile {
     Complete,
     BeingWritten,
 }
@@ -67,7 +67,7 @@ impl History {
     }
 
     /// Encodes the progress into the mapped file. `directory/resume.rs` decodes these four values in this order.
-    pub(super) fn write_progress(&self, state: &HistoryState, file: MainFile) {
+    fn write_progress(&self, state: &HistoryState, file: MainFile) {
         let progress = (
             AppliedState::from_state(state),
             file == MainFile::BeingWritten,

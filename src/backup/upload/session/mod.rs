@@ -246,7 +246,7 @@ impl UploadSession {
                 self.note_damage_from_copying(findings);
             }
             (Job::SweepKeptFiles { .. }, outcome) => {
-                self.retention.jobs.finish_sweep(outcome, now_ms)
+                self.retention.jobs.finish_sweep(outcome, now_ms);
             }
             (Job::RemoveMoments { .. }, Ok(())) => {}
             (Job::RemoveMoments { .. }, Err(error)) => {
