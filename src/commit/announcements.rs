@@ -60,7 +60,7 @@ struct Received {
 /// `None` if it has none. The announcement is answered only after that time.
 pub type AnnouncementListener = Box<dyn Fn(&[u64]) -> Option<Instant> + Send + Sync>;
 
-/// The announcements that this node sends and receives.
+/// The exchange of announcements with the other nodes: it sends this node's, and stores those that it has received.
 #[derive(Default)]
 pub struct Announcer {
     /// The mount's listener, which knows which of the announced names the kernel has cached.
@@ -150,10 +150,11 @@ impl Announcer {
     }
 }
 
-/// The file code's access to the announcements: its readers wait for the changes of other nodes, and its writers
-/// announce their batches.
+/// Joins the [`Announcer`] with the state of this node's tree, for the crate `files`: its readers wait here for the
+/// changes of other nodes, and its writers announce their batches.
 #[derive(Clone, Copy)]
 pub struct AnnouncedChanges<'a> {
+    /// This node's databases, among them the tree. Its `shared()` has the Raft `group` and the runtime.
     catalog: &'a Arc<Catalog>,
     announcements: &'a Arc<Announcer>,
 }
@@ -180,7 +181,8 @@ impl<'a> AnnouncedChanges<'a> {
         let catalog = Arc::clone(self.catalog);
         let shown = async move {
             let mut applied = catalog.shared().applied.subscribe();
-            // Wait for further log entries until the change's TXID is known, and then until the tree has reached it.
+            // Wait for further log entries until the change's TXID is known, and then until the tree has reached it. The inner
+            // timeout ends the task that this spawns, and the outer one limits both waits together.
             loop {
                 if let Some(txid) = txid_of(catalog.shared(), &change) {
                     return Visibility::new(&catalog)
@@ -218,8 +220,8 @@ fn txid_of(shared: &Shared, change: &TreeChange) -> Option<u64> {
     match change {
         TreeChange::Transaction(txid) => Some(*txid),
         TreeChange::Records { node, directory, number } => {
-            // `tree_txid` is the tree's last transaction before the records in the log. Readers see the records as soon as
-            // they see that transaction.
+            // `tree_txid` is the tree's last transaction before the records in the log. Readers lay the received records over
+            // the tree, and so see them as soon as the tree has reached that transaction.
             let last = shared.batches.lock().last_record(*node, directory)?;
             (last.number >= *number).then_some(last.tree_txid)
         }

@@ -1,26 +1,29 @@
 //! The [`Catalog`]: finds the databases of this node by name, and adds and removes them.
 //!
 //! A database appears when the node starts, when an application creates it, or when the Raft log or a snapshot brings
-//! it. A name can be deleted and created again, and each such life is an *incarnation*. The catalog also keeps two
-//! indexes into the log: the last entry that changed each database ([`LastEntries`]), and the recent [`Deletions`].
+//! it. A name can be deleted and created again, and each such life is an *incarnation*. The catalog also remembers which
+//! log entries have changed and deleted its databases ([`log_indexes`]).
 //!
-//! The catalog also answers the leader's questions about the cluster-wide write locks that this node holds
-//! ([`LocalHolder`]). It passes them on to each database's *gate*, the state machine with that database's locks.
+//! `catalog.store()` is the [`Store`] with the files of all databases, and `database.store()` has the files of one.
+//!
+//! The catalog is also this node's side of the cluster-wide write locks ([`LocalHolder`]). The leader *recalls* a lock
+//! when another node wants it, and names it by the [`Ticket`] of its request. The catalog passes that on to the
+//! database's *gate*, the state machine with that database's locks.
 
-use std::collections::{BTreeMap, HashMap};
+mod log_indexes;
+
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
-use tokio::sync::watch;
-
+pub use self::log_indexes::{Deletions, LastEntries};
 use super::consensus::arbiter::LocalHolder;
 use super::database::{Database, Shared, send_release};
 use super::file_api::Errno;
 use super::lagging::LaggingDatabases;
 use litefs_py_base::{DatabaseName, EntryId, Incarnation, NodeId, Position};
-use litefs_py_logic::cluster::{State, Ticket};
+use litefs_py_logic::cluster::Ticket;
 use litefs_py_logic::gate;
 use litefs_py_store::{Database as StoredDatabase, DiskRwLock, Store, StoreError, off_worker};
 
@@ -164,7 +167,7 @@ impl Catalog {
         let files = off_worker(|| self.store.create_slot(name))?;
         let database = self.new_database(files, name.clone(), None, 0);
         if self.serving.load(Ordering::Acquire) {
-            // The result can only be true, because no entry is queued for a database that is not in the catalog yet.
+            // This returns false only while log entries are queued, and none is for a database that is not in the catalog yet.
             off_worker(|| database.begin_to_serve())?;
         }
         names.insert(name.clone(), Arc::clone(&database));
@@ -245,7 +248,7 @@ impl LocalHolder for Catalog {
         self.all()
             .into_iter()
             .filter_map(|database| {
-                // This yields nothing unless this node holds the database's lock, which then belongs to `term`.
+                // If this node holds the database's lock, the gate moves it into the new `term`, and returns its ticket.
                 let ticket = database.state().lock().gate.report_to_new_leader(term)?;
                 Some((database.name.clone(), ticket))
             })
@@ -261,79 +264,6 @@ pub fn serve_when_ready(database: &Arc<Database>) -> Result<(), StoreError> {
     // Entries that have arrived since are applied on another thread, because that goes on for as long as more arrive.
     database.apply_in_background();
     Ok(())
-}
-
-/// The index of the last log entry that changed each database. A node that gets a database's write lock has to catch up
-/// to that entry before it writes.
-#[derive(Default)]
-pub struct LastEntries(Mutex<HashMap<DatabaseName, u64>>);
-
-impl LastEntries {
-    pub fn index_of(&self, name: &DatabaseName) -> Option<u64> {
-        self.0.lock().get(name).copied()
-    }
-
-    /// Records an entry that changed the database, unless a later one is known.
-    pub fn note(&self, name: &DatabaseName, index: u64) {
-        let mut known = self.0.lock();
-        let last = known.entry(name.clone()).or_default();
-        *last = (*last).max(index);
-    }
-
-    pub fn forget(&self, name: &DatabaseName) {
-        self.0.lock().remove(name);
-    }
-
-    /// Replaces all indexes with those of a snapshot's `state`, and sets the node's last `applied` entry to the
-    /// snapshot's. Both happen under the lock, so that nobody reads the new indexes together with the old `applied`.
-    pub fn replace_from_snapshot(&self, state: &State, applied: &watch::Sender<EntryId>) {
-        let mut known = self.0.lock();
-        known.clear();
-        known.extend(state.databases().map(|(name, database)| (name.clone(), database.index)));
-        applied.send_replace(state.applied());
-    }
-}
-
-/// Remembers recent deletions of databases, so that a deleted database does not reappear as an empty file.
-///
-/// The mount's directories and ordinary files are stored in an internal database, the *tree*, which has an empty file in
-/// the place of each database. The catalog drops a database as soon as the log entry with its deletion is applied. But
-/// the tree's earlier transactions may still be queued then, and until its readers see them, they find that empty file.
-/// So a lookup of the name waits until the tree has caught up with the index that is remembered here.
-#[derive(Default)]
-pub struct Deletions(Mutex<DeletionIndexes>);
-
-#[derive(Default)]
-struct DeletionIndexes {
-    /// The index of the last entry that deleted a database.
-    last_index: u64,
-    /// The index of each deletion that the tree may not have caught up with.
-    recent: BTreeMap<DatabaseName, u64>,
-}
-
-impl Deletions {
-    /// Records a deletion by the entry `index`. Call it before the database is removed. `tree_shows` says whether the
-    /// tree's readers see all entries up to an index, and is called without the lock.
-    pub fn note(&self, name: &DatabaseName, index: u64, tree_shows: impl FnOnce(u64) -> bool) {
-        // If the tree has caught up with the previous deletion, none of the earlier ones has to be remembered.
-        let is_caught_up = tree_shows(self.last_index());
-        let mut known = self.0.lock();
-        if is_caught_up {
-            known.recent.clear();
-        }
-        known.recent.insert(name.clone(), index);
-        known.last_index = index;
-    }
-
-    /// The index of the last entry that deleted a database.
-    pub fn last_index(&self) -> u64 {
-        self.0.lock().last_index
-    }
-
-    /// The index of the entry that deleted the database at this path, if the tree may not have caught up with it.
-    pub fn recent_index_of(&self, path: &str) -> Option<u64> {
-        self.0.lock().recent.get(path).copied()
-    }
 }
 
 #[cfg(test)]
@@ -370,33 +300,5 @@ mod tests {
         assert!(!is_served("early.db"));
         node.databases.catalog().serve_new_databases();
         assert!(is_served("late.db"));
-    }
-
-    #[test]
-    fn an_index_goes_back_only_with_a_deletion_or_a_snapshot() {
-        let entries = LastEntries::default();
-        let app = name("app.db");
-        entries.note(&app, 7);
-        entries.note(&app, 5);
-        assert_eq!(entries.index_of(&app), Some(7));
-        entries.forget(&app);
-        entries.note(&app, 5);
-        assert_eq!(entries.index_of(&app), Some(5));
-        let applied = watch::Sender::new(EntryId { term: 1, index: 5 });
-        entries.replace_from_snapshot(&State::default(), &applied);
-        assert_eq!(entries.index_of(&app), None);
-        assert_eq!(*applied.borrow(), State::default().applied());
-    }
-
-    #[test]
-    fn a_deletion_is_remembered_until_the_tree_has_caught_up_with_it() {
-        let deletions = Deletions::default();
-        let recent = || ["a", "b", "c"].map(|path| deletions.recent_index_of(path));
-        deletions.note(&name("a"), 5, |index| index <= 4);
-        deletions.note(&name("b"), 7, |index| index <= 4);
-        assert_eq!(recent(), [Some(5), Some(7), None]);
-        deletions.note(&name("c"), 9, |index| index <= 7);
-        assert_eq!(recent(), [None, None, Some(9)]);
-        assert_eq!(deletions.last_index(), 9);
     }
 }

@@ -7,26 +7,25 @@
 //!
 //! The node calls the methods of [`Closing`]. For a stop, it calls [`Closing::close_to_writers`]. For a restart, it calls
 //! [`Closing::prepare_restart`], [`Closing::give_back_unused_locks`] and [`Closing::until_decided`]. When the mount has
-//! ended, [`Closing::make_applied_durable`] syncs the databases. [`Admission`] has the flags that lock requests check,
-//! which also keep writers off a read-only node.
+//! ended, [`Closing::stop_applying_and_sync`] syncs the databases. Lock requests learn of all this from [`Admission`].
 //!
 //! The *gate* of a database is the state machine with its locks. The gate's `hold` describes the local program that has
-//! SQLite's write lock, if there is one. Its `cluster` says whether this node has the cluster-wide write lock, which a
-//! node keeps between transactions.
+//! SQLite's write lock, if there is one. Its `cluster_lock` says whether this node has the cluster-wide write lock,
+//! which a node keeps between transactions.
+
+mod admission;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+pub use self::admission::Admission;
 use super::catalog::Catalog;
 use super::consensus::arbiter::LocalHolder;
 use super::database::Database;
-use super::file_api::{LockRequest, Reply};
 use super::transfer::durability::all_durable;
-use litefs_py_base::ports::LockFile;
 use litefs_py_logic::gate::{ClusterLock, Hold};
 use litefs_py_store::StoreError;
 
@@ -112,6 +111,7 @@ impl<'a> Closing<'a> {
     ///
     /// # Errors
     /// The error of the first database that failed. The others are made durable nevertheless.
+    // RENAME make_applied_durable -> stop_applying_and_sync
     pub fn make_applied_durable(self, limit: Duration) -> Result<(), StoreError> {
         let shared = self.catalog.shared();
         // These are the write-behind commits, which have returned to their programs although no quorum has them yet.
@@ -135,8 +135,8 @@ impl<'a> Closing<'a> {
             let is_applying = || database.state().lock().gate.is_applying();
             block_until(deadline, || !is_applying() || was_cancelled(database));
         }
-        // Sync the files. Each records only the entries that it has, even if it has not reached `up_to`. Those of the
-        // cancelled databases stay as after a crash, and the next start recovers them.
+        // Sync the files. A database that has not reached `up_to` records only the entries that it has. The files of a
+        // cancelled database stay as after a crash, and the next start recovers them.
         databases.retain(|database| !was_cancelled(database));
         all_durable(&databases, up_to)
     }
@@ -150,77 +150,11 @@ impl<'a> Closing<'a> {
     }
 }
 
-/// Decides whether new write transactions may begin on this node. Running transactions are not affected.
-#[derive(Default)]
-pub struct Admission {
-    /// The node is stopping.
-    closing: AtomicBool,
-    /// The next daemon is about to replace this one.
-    restarting: AtomicBool,
-    /// Requests that this daemon leaves unanswered. The kernel sends them again to the next daemon.
-    left_requests: Mutex<Vec<Reply<()>>>,
-    /// The node is a learner: it replicates, and its applications only read.
-    is_learner: AtomicBool,
-    /// Nobody may write, because the cluster was found to run both replication engines, the built-in one and LiteFS.
-    suspended: AtomicBool,
-}
-
-impl Admission {
-    /// Admits no further write transaction, because the node is stopping.
-    pub fn close(&self) {
-        self.closing.store(true, Ordering::Release);
-    }
-
-    /// Notes that the next daemon is about to take over. See [`Self::is_for_next_daemon`].
-    pub fn begin_restart(&self) {
-        self.restarting.store(true, Ordering::Release);
-    }
-
-    /// Sets whether this node is a learner, and returns the previous value.
-    pub fn set_learner(&self, is_learner: bool) -> bool {
-        self.is_learner.swap(is_learner, Ordering::AcqRel)
-    }
-
-    /// Makes the node read-only until [`Self::resume`].
-    pub fn suspend(&self) {
-        self.suspended.store(true, Ordering::Release);
-    }
-
-    pub fn resume(&self) {
-        self.suspended.store(false, Ordering::Release);
-    }
-
-    /// Whether the node is a learner, or is suspended.
-    pub fn is_read_only(&self) -> bool {
-        self.is_learner.load(Ordering::Acquire) || self.suspended.load(Ordering::Acquire)
-    }
-
-    /// Whether no new write transaction may begin, because the node is read-only or is stopping.
-    pub fn is_closed(&self) -> bool {
-        self.closing.load(Ordering::Acquire) || self.is_read_only()
-    }
-
-    /// Whether this request is left for the next daemon to answer. A transaction with a rollback journal must not begin
-    /// during a restart, because its changes would be in the memory of the daemon that ends.
-    pub fn is_for_next_daemon(&self, request: LockRequest) -> bool {
-        self.restarting.load(Ordering::Acquire)
-            && request.file == LockFile::Database
-            && request.is_to_write()
-    }
-
-    /// Keeps a request unanswered until this daemon ends.
-    pub fn leave_unanswered(&self, reply: Reply<()>) {
-        self.left_requests.lock().push(reply);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::file_api::Errno;
     use crate::testing::{JournalWriter, TIMEOUT, TestNode, first_page};
-    use litefs_py_base::ports::LockKind;
-    use litefs_py_logic::sqlite::locks::{RESERVED, SHARED_FIRST, WRITE};
 
     #[test]
     fn a_running_transaction_may_finish_and_no_new_one_begins() {
@@ -239,34 +173,5 @@ mod tests {
             .settings
             .set(crate::Settings { lock_wait: Duration::ZERO, ..shared.settings.current() });
         assert_eq!(JournalWriter::open(&database).reserve(), Err(Errno(libc::EAGAIN)));
-    }
-
-    #[test]
-    fn a_learner_can_be_admitted_again_but_a_node_that_stops_cannot() {
-        let admission = Admission::default();
-        assert!(!admission.set_learner(true));
-        assert!(admission.is_closed());
-        assert!(admission.set_learner(false));
-        assert!(!admission.is_closed());
-        admission.close();
-        admission.set_learner(false);
-        assert!(admission.is_closed() && !admission.is_read_only());
-    }
-
-    #[test]
-    fn a_restart_leaves_only_writers_with_a_journal_to_the_next_daemon() {
-        let admission = Admission::default();
-        let journal = JournalWriter::request(LockKind::Exclusive, RESERVED, RESERVED);
-        let wal = LockRequest {
-            file: LockFile::Shm,
-            ..JournalWriter::request(LockKind::Exclusive, WRITE, WRITE)
-        };
-        let reader = JournalWriter::request(LockKind::Shared, SHARED_FIRST, SHARED_FIRST);
-        assert!(!admission.is_for_next_daemon(journal));
-        admission.begin_restart();
-        assert_eq!(
-            [journal, wal, reader].map(|it| admission.is_for_next_daemon(it)),
-            [true, false, false]
-        );
     }
 }

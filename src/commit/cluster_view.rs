@@ -109,8 +109,9 @@ impl<'a> ClusterView<'a> {
         self.shared.sole_writer_epoch(path)
     }
 
-    /// Delays the applying of further changes of files until the kernel's cache of names has expired. While this node is
-    /// the only writer of a directory, the kernel may cache its names. Call this when other nodes can change them again.
+    /// Call this when this node stops being the only writer of a directory. Until then, the kernel was allowed to cache its
+    /// names. So other nodes' changes of files are not applied here before that cache has expired.
+    // RENAME delay_tree_for_kernel_cache -> delay_file_changes_until_cache_expires
     pub fn delay_tree_for_kernel_cache(self) {
         self.shared.delay_tree_for_kernel_cache();
     }

@@ -1,7 +1,7 @@
 //! [`AllDatabases`], the entry point of the write path for the FUSE mount, for Raft and for the node's services.
 //!
-//! It is a facade. It starts the databases, creates them for the mount, and hands out short-lived views for each other
-//! job.
+//! It takes the databases through the node's start: it resumes those of the previous daemon, and closes those that do
+//! not match the log. For most other jobs it hands out a short-lived view, which has the logic.
 //!
 //! A *verdict* is the Raft log's decision to accept or refuse a proposal. With write-behind, a commit returns to its
 //! application before its verdict, and is *pending* until then. The frames of such commits are the WAL's *tail*.
@@ -21,14 +21,14 @@ use super::catalog::Catalog;
 use super::closing::Closing;
 use super::cluster_view::ClusterView;
 use super::consensus::arbiter::{Arbiter, LocalHolder};
-use super::database::{Database, NodeNames, Shared, resume};
+use super::database::{Database, NodeNames, Shared, resume as resume_handles_and_locks};
 use super::deletion::delete_on_all_nodes;
+use super::entry_applier::EntryApplier;
 use super::file_api::{self, DatabaseFiles, Errno, Reply};
+use super::file_conversion::FileConversion;
 use super::member_survey::MemberSurvey;
-use super::ordinary_files::FileConversion;
 use super::own_database::OwnDatabases;
 use super::own_proposals::OwnProposals;
-use super::replica::EntryApplier;
 use super::transfer::diverged::DivergedData;
 use super::transfer::export::{check, export};
 use super::transfer::import::{Import, ImportedFrom, prepare_file, verify_upload};
@@ -65,7 +65,7 @@ use litefs_py_store::{self as store, Store, StoreError};
 ///   back here are weak.
 pub struct AllDatabases {
     catalog: Arc<Catalog>,
-    ordinary_files: FileConversion,
+    file_conversion: FileConversion,
     /// See [`Self::begin_catching_up`].
     catching_up: AtomicBool,
     /// The databases that the last [`Self::close_databases_of_other_history`] has found.
@@ -85,7 +85,7 @@ impl AllDatabases {
         shared.set_node_names(names);
         let catalog = Arc::new(Catalog::new(shared, store, on_disk));
         Arc::new(Self {
-            ordinary_files: FileConversion::new(Arc::clone(&catalog)),
+            file_conversion: FileConversion::new(Arc::clone(&catalog)),
             catalog,
             catching_up: AtomicBool::new(false),
             of_other_history: Mutex::default(),
@@ -102,10 +102,12 @@ impl AllDatabases {
         // epoch, the number that identifies one run of an application.
         let mut tails = BTreeMap::<u64, Vec<_>>::new();
         for database in self.all() {
+            // First the open handles and the locks of the database's applications.
             if let Some(inherited) = database.store().restart_state().take_inherited() {
-                resume(&database, &inherited)?;
+                resume_handles_and_locks(&database, &inherited)?;
             }
-            // A group commit concerns one database only, and continues by itself.
+            // Then its tail. That may be a *group commit*, in which several waiting writers share one log entry. It concerns
+            // one database only, and continues by itself.
             database.resume_group();
             if let Some((epoch, tail)) = database.take_over_tail()? {
                 tails.entry(epoch).or_default().push(tail);
@@ -175,7 +177,9 @@ impl AllDatabases {
         // A comparison is valid only once the databases have got all entries of `log`. Until then, the last result
         // stands.
         if self.shared().applied.borrow().index >= log.applied().index {
-            let closed = self.all().into_iter().filter(|database| database.compare_with_log(log));
+            let close_if_of_other_history =
+                |database: &Arc<Database>| database.compare_with_log(log);
+            let closed = self.all().into_iter().filter(close_if_of_other_history);
             let names = closed.map(|database| database.name.clone()).collect();
             *self.of_other_history.lock() = names;
         }
@@ -237,6 +241,7 @@ impl AllDatabases {
 
     /// Reads a whole database to check that its pages match its checksum, and returns the state of this node's copy. It
     /// blocks the thread.
+    // RENAME check -> verify_copy
     pub fn check(&self, name: &DatabaseName, timeout: Duration) -> CopyState {
         check(&self.catalog, name, timeout)
     }
@@ -280,8 +285,9 @@ impl AllDatabases {
     }
 
     /// Turns ordinary files into databases, and back.
+    // RENAME ordinary_files -> file_conversion
     pub fn ordinary_files(&self) -> &FileConversion {
-        &self.ordinary_files
+        &self.file_conversion
     }
 
     /// What the code for directories and ordinary files needs of the cluster.
@@ -383,7 +389,7 @@ impl file_api::Databases for AllDatabases {
 
 impl UploadImporter for AllDatabases {
     fn must_be_free(&self, name: &DatabaseName) -> Result<(), TransferError> {
-        Import::new(&self.catalog, name).must_be_free()
+        Import::new(&self.catalog, name).check_name_is_free()
     }
 
     fn import_upload(

@@ -19,13 +19,13 @@
 //! |---|---|
 //! | [`catalog`] | Finds, adds and removes databases |
 //! | [`deletion`] | Deletes a database on all nodes |
-//! | [`replica`] | Takes Raft's calls, and hands each entry to its proposer or its database |
+//! | [`replica`], [`entry_applier`] | Take Raft's calls, and hand each entry to its proposer or its database |
 //! | [`visibility`] | Waits until readers see what is committed |
 //! | [`cluster_view`] | Tells the code for ordinary files what this node knows of the cluster |
 //! | [`own_database`], [`own_proposals`] | Commit the daemon's own transactions and commands |
 //! | [`pending`] | Sends the commits that write-behind has answered early |
 //! | [`announcements`] | Tells other nodes of changes of the tree, and holds their readers back |
-//! | [`ordinary_files`] | Turns a file into a database, and back |
+//! | [`file_conversion`] | Turns a file into a database, and back |
 //! | [`transfer`] | Moves whole databases: snapshots, imports, exports and repairs |
 //! | [`long_work`] | Shows the progress of conversions and large transactions, and ends them for a stop |
 //! | [`member_survey`], [`service`] | Ask other nodes, and answer them |
@@ -51,15 +51,16 @@ mod counters;
 mod database;
 mod databases;
 mod deletion;
+mod entry_applier;
 mod errors;
 pub mod file_api;
+mod file_conversion;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod lagging;
 mod long_work;
 mod member_survey;
 mod old_formats;
-mod ordinary_files;
 mod own_database;
 mod own_proposals;
 mod pending;
@@ -83,8 +84,8 @@ pub use consensus::rpc::Usage;
 pub use consensus::rpc::WRITE_METHOD;
 pub use database::{Database, LOST_LOCK, Shared, StateMonitor};
 pub use databases::AllDatabases;
+pub use file_conversion::IgnoredPrograms;
 pub use long_work::{Job, LongWork};
-pub use ordinary_files::IgnoredPrograms;
 pub use own_database::{OwnOutcome, WriteReservation};
 pub use own_proposals::UnconfirmedProposal;
 pub use pending::{

@@ -3,7 +3,7 @@
 //! The main user is the *tree*, the internal database that stores the mount's directories and ordinary files. The
 //! daemon on any node changes it with its bundled SQLite, in three steps of [`OwnDatabases`]:
 //!
-//! 1. `reserve` gets the cluster-wide write lock, and waits until this node has caught up.
+//! 1. `reserve` gets the cluster-wide write lock, and waits until this node has caught up ([`reservation`]).
 //! 2. `begin` and `end` enclose the SQL. Its changed pages stay in memory, and the connection hands them out as an
 //!    [`OwnTransaction`].
 //! 3. `commit` proposes that to the Raft log, and waits for the *verdict*, the log's decision to accept or refuse it.
@@ -12,12 +12,15 @@
 //! The log refuses a transaction that is not based on the database's last state, and that alone keeps all nodes on one
 //! history. The cluster's write lock only makes the nodes take turns. Without it, the leader would win every race.
 //!
-//! Each database has a *gate*, a state machine that requests and holds that lock for this node (`gate.cluster`), and
-//! knows which entries readers see. A *step* is its handling of one event. All calls here block.
+//! All calls block, and a `TransferError` says why the cluster or this node cannot serve one now. They follow a database
+//! through its *gate*, the state machine that knows which log entries its readers see.
+
+mod reservation;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub use self::reservation::WriteReservation;
 use super::announcements::{Announcer, TreeChange};
 use super::catalog::Catalog;
 use super::consensus::stage::StagedPayload;
@@ -29,38 +32,15 @@ use litefs_py_base::DatabaseName;
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::transfer::TransferError;
 use litefs_py_logic::cluster::{Command, Commit, Payload, Verdict};
-use litefs_py_logic::gate::{self, ClusterLock, LifeStage};
+use litefs_py_logic::gate::LifeStage;
 use litefs_py_store::{OwnConnection, OwnTransaction, StoreError};
 
 /// A read cannot begin while a transaction is being written into the files. It is retried for this long, with this delay.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const READ_RETRY_DELAY: Duration = Duration::from_micros(100);
 
-/// The interval for polling conditions that no step of the gate announces, such as a lost quorum.
+/// The interval for polling conditions that no change of the gate announces, such as a lost quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// How long this node may keep the write lock for its transaction, even if the leader asks for it back. If this node's
-/// disk hangs, the other nodes cannot change the tree for this long. They renew their file locks through the tree, so
-/// this is far shorter than the lease of those locks.
-const TURN_MAX: Duration = Duration::from_secs(2);
-
-/// Keeps the cluster's write lock on this node until it is dropped, or [`TURN_MAX`] has passed. It holds the database
-/// whose lock it keeps, if any.
-pub struct WriteReservation(Option<Arc<Database>>);
-
-impl WriteReservation {
-    /// Reserves nothing. The log refuses a transaction without a reservation if another node commits first.
-    pub const NONE: Self = Self(None);
-}
-
-impl Drop for WriteReservation {
-    fn drop(&mut self) {
-        if let Some(database) = &self.0 {
-            // This gives the cluster's write lock back to the leader.
-            database.step(gate::Event::ClusterLockUnneeded);
-        }
-    }
-}
 
 /// What became of a transaction of the daemon.
 #[derive(Debug)]
@@ -131,85 +111,16 @@ impl<'a> OwnDatabases<'a> {
         database.storage().report_corrupt_page(corrupt_page)
     }
 
-    /// Waits until this node has the cluster's write lock and has caught up. Fails at once without a quorum.
-    ///
-    /// A node that is behind normally gives the lock back when another node wants it. But a slow node would then be
-    /// behind at every grant, and never commit while the others do. So it may keep the lock to catch up if it has made
-    /// progress since an earlier grant.
-    pub fn reserve(
-        self,
-        name: &DatabaseName,
-        deadline: Instant,
-    ) -> Result<WriteReservation, TransferError> {
-        let mut lacked_index = None;
-        let shared = self.catalog.shared();
-        loop {
-            if !shared.has_recent_quorum() {
-                return Err(unavailable("no quorum answers in time"));
-            }
-            if Instant::now() >= deadline {
-                return Err(unavailable(format_args!(
-                    "this node was behind or other nodes were changing {name} for too long"
-                )));
-            }
-            // A database that does not exist yet has no lock.
-            let Some(database) = self.catalog.find(name) else { return Ok(WriteReservation::NONE) };
-            if self.try_reserve(&database, &mut lacked_index) {
-                return Ok(WriteReservation(Some(database)));
-            }
-        }
-    }
-
-    /// Requests the lock, and returns true when it is reserved and this node has caught up. Returns false after
-    /// [`POLL_INTERVAL`], or when the gate has given the lock up.
-    ///
-    /// `lacked_index` is the entry that this node lacked at an earlier grant, and is kept between the attempts.
-    fn try_reserve(self, database: &Arc<Database>, lacked_index: &mut Option<u64>) -> bool {
-        let shared = self.catalog.shared();
-        // This event makes the gate ask the leader for the lock.
-        database.step(gate::Event::WriterExpected);
-        let mut state = database.state().lock();
-        let until = Instant::now() + POLL_INTERVAL;
-        loop {
-            if let Some(held) =
-                state.gate.cluster_lock.usable(shared.leadership().term, shared.now())
-            {
-                // With the lock, the leader has named the database's last entry.
-                let needed_index = held.index;
-                let applied_index = shared.applied.borrow().index;
-                // Both the log and the database have to be up to date. A snapshot may have brought this database
-                // already, and not yet the others.
-                if applied_index >= needed_index && state.gate.is_visible_up_to(u64::MAX) {
-                    state.gate.reserve(shared.now() + TURN_MAX);
-                    return true;
-                }
-                let earlier_index = *lacked_index.get_or_insert(needed_index);
-                let has_progressed = earlier_index < needed_index
-                    && applied_index >= earlier_index
-                    && state.gate.is_visible_up_to(earlier_index);
-                if has_progressed {
-                    // This node is still behind, and keeps the lock while it catches up.
-                    state.gate.reserve(shared.now() + TURN_MAX);
-                    *lacked_index = Some(needed_index);
-                }
-            }
-            let has_stepped = database.state().wait_for_step(&mut state, until);
-            if !has_stepped || state.gate.cluster_lock == ClusterLock::None {
-                return false;
-            }
-        }
-    }
-
     /// Commits a transaction, and returns when this node shows it. After an error, nothing was proposed.
     ///
-    /// `keys` identifies the files and names that it changes. They are announced to the other nodes, whose readers then
-    /// wait for the transaction ([`super::announcements`]).
+    /// For a transaction of the tree, `changed_keys` identifies the files and names that it changes. They are announced
+    /// to the other nodes, whose readers then wait for the transaction ([`super::announcements`]). It may be empty.
     pub fn commit(
         self,
         name: &DatabaseName,
         reservation: WriteReservation,
         transaction: &OwnTransaction,
-        keys: Vec<u64>,
+        changed_keys: Vec<u64>,
         timeout: Duration,
     ) -> Result<OwnOutcome, TransferError> {
         let shared = self.catalog.shared();
@@ -231,7 +142,9 @@ impl<'a> OwnDatabases<'a> {
                 payload,
             })
         };
-        let announced = self.announcements.send(shared, TreeChange::Transaction(new.txid.0), keys);
+        // This is `None` if there are no keys to announce, or no reachable nodes.
+        let delivery =
+            self.announcements.send(shared, TreeChange::Transaction(new.txid.0), changed_keys);
         let index = match OwnProposals::new(shared).verdict_on(make_command, timeout) {
             Ok(Verdict::Accepted { index, .. }) => index,
             Ok(Verdict::Refused(_)) => return Ok(OwnOutcome::Refused),
@@ -240,8 +153,8 @@ impl<'a> OwnDatabases<'a> {
         // The next node need not wait until this one has applied the transaction.
         drop(reservation);
         // This waits until the other nodes have the announcement, and fails only if the node is stopping.
-        if let Some(announced) = announced {
-            let _ = futures::executor::block_on(announced);
+        if let Some(delivery) = delivery {
+            let _ = futures::executor::block_on(delivery);
         }
 
         if self.wait_until_shown(name, index) {
@@ -251,8 +164,8 @@ impl<'a> OwnDatabases<'a> {
         }
     }
 
-    /// Waits until this node has applied the entry `index` from the log, which may first create the database. Returns
-    /// false after a timeout.
+    /// Waits until this node shows the log entry `index`, which may first create the database. Returns false after a
+    /// timeout.
     fn wait_until_shown(self, name: &DatabaseName, index: u64) -> bool {
         let deadline = Instant::now() + self.catalog.shared().settings.current().stall_timeout();
         while Instant::now() < deadline {
@@ -286,7 +199,9 @@ fn encode_and_stage(
     let payload = output.finish(shared).map_err(unavailable)?;
     if let Some(staged) = StagedPayload::from_payload(&payload) {
         let group = Arc::clone(&shared.group);
-        if !shared.wait_for(async move { staged.distribute(&group, timeout).await })? {
+        let has_leader_received_file =
+            shared.wait_for(async move { staged.distribute(&group, timeout).await })?;
+        if !has_leader_received_file {
             return Err(unavailable("no leader accepted the transaction in time"));
         }
     }

@@ -17,7 +17,7 @@ use litefs_py_base::transfer::TransferError;
 use litefs_py_logic::cluster::{Command, Verdict};
 
 /// The outcome of a proposal whose wait has ended early. The proposer tries to cancel a proposal that has no verdict
-/// yet, but it may be committed nevertheless. The cell is set when the verdict comes.
+/// yet, but it may be committed nevertheless. [`Self::is_accepted`] tells once the verdict has come.
 #[derive(Debug, Clone, Default)]
 pub struct UnconfirmedProposal(Arc<OnceLock<bool>>);
 

@@ -40,6 +40,7 @@ pub type StagedFetches =
 
 /// The handler for the write path's calls.
 pub struct Service {
+    /// The Raft cluster.
     pub group: SharedGroup,
     pub arbiter: Arc<Arbiter>,
     pub databases: Arc<AllDatabases>,
@@ -91,8 +92,9 @@ impl Service {
                 WriterCall::write_answer(&Writer { node, program: self.local_writer(&database) })
             }
             WaitedForCall::TAG => {
-                // The caller was waiting for this lock when the previous leader stopped answering. A program on that
-                // leader's node may still hold the lock, so the arbiter reserves it for that node.
+                // The caller was waiting for this lock when the previous leader stopped answering, so somebody held it. That
+                // may have been the previous leader itself, which cannot report its locks now. So the arbiter keeps the lock
+                // for that node.
                 let (term, database, previous_leader) = WaitedForCall::read_request(request)?;
                 let is_recorded =
                     self.arbiter.keep_for_previous_leader(term, &database, previous_leader);
@@ -145,15 +147,15 @@ impl Service {
     /// that before it answers its writer, so no reader here sees the old state after the write has returned.
     async fn receive_announcement(&self, change: TreeChange, keys: Vec<u64>) {
         let databases = &self.databases;
-        // Stored announcements are dropped once readers here see their change.
+        // Earlier announcements are dropped once readers here see their change.
         let is_shown = |change: &TreeChange| databases.announced_changes().is_shown(change);
         let announcements = &databases.announcements;
         announcements.receive(change, keys.clone(), is_shown, std::time::Instant::now());
         if let Some(expiry) = announcements.kernel_cache_expiry(&keys) {
             tokio::time::sleep_until(expiry.into()).await;
         }
-        // While an application runs on this node, the kernel caches all names in its directory, whatever their keys. If
-        // the application has just stopped running here, those have to expire too.
+        // While an application runs on this node, the node is the *sole writer* of its directory, and the kernel caches all
+        // names there, whatever their keys. If the application has just stopped running here, those have to expire too.
         if let Some(time_left) = databases.shared().sole_writer_cache_time_left() {
             tokio::time::sleep(time_left).await;
         }

@@ -7,20 +7,22 @@
 //!
 //! | Method | Waits for | At its timeout |
 //! |---|---|---|
-//! | `barrier`, `barrier_of` | All that is committed, in all databases or in one | Fails |
+//! | `barrier` | All that is committed. Its two halves are `until_applied` and `until_all_show`. | Fails |
+//! | `barrier_of` | The same, in one database | Fails |
 //! | `try_barrier_of` | The same, in one database | Returns |
 //! | `try_until_shows_txid` | One transaction of a database | Returns |
 //! | `until_directory_shows` | One entry, in the databases of an application | Has none |
 //! | `until_tree_shows_deletion` | The deletion of a database, in its directory | Fails |
-//! | `block_until_folded` | The logged changes of files, before the tree is copied | Returns false |
+//! | `block_until_folded` | All committed changes of files, in the tree's own pages | Returns false |
 //!
 //! Some callers do not run on Tokio. Their waits are spawned on the node's runtime, which has the timers.
 //!
 //! Two features of the node matter here. With *write-behind*, an application's COMMIT returns before the log has it,
-//! and is *pending* until then. And directories and ordinary files are rows of an internal database, the *tree*.
+//! and is *pending* until then. And directories and ordinary files are rows of an internal database, the *tree*. Some
+//! of their changes are first logged as small records, which a later transaction *folds* into the tree's pages.
 //!
 //! # Rules
-//! - **Applied means visible.** A transaction counts as applied only when a new reader sees it. Without this, a barrier
+//! - **Applied is not enough.** A wait for a transaction ends only when a new reader sees it. Without this, a barrier
 //!   returns, and the read after it is stale.
 
 use std::pin::pin;
@@ -145,6 +147,7 @@ impl<'a> Visibility<'a> {
     }
 
     /// How long the oldest applied entry of any database has been waiting to become visible.
+    // RENAME delay -> longest_lag
     pub fn delay(self) -> Duration {
         self.catalog.lagging().iter().map(|database| database.apply_lag()).max().unwrap_or_default()
     }
@@ -161,12 +164,12 @@ impl<'a> Visibility<'a> {
                     continue;
                 };
                 // Register for the wake-up before looking at the position, so that none is missed.
-                let mut applied = pin!(database.state().next_applied());
-                applied.as_mut().enable();
+                let mut has_advanced = pin!(database.state().next_applied());
+                has_advanced.as_mut().enable();
                 if database.store().position().txid.0 >= txid {
                     return;
                 }
-                applied.await;
+                has_advanced.await;
             }
         };
         // The caller looks at the database again, whatever the outcome is.
@@ -193,10 +196,10 @@ impl<'a> Visibility<'a> {
             self.catalog.shared().applied.subscribe().wait_for(|entry| entry.index >= index).await;
         // An earlier run of the application on this node may have left pending commits, which the log will refuse. Send
         // them and wait for that, so that the new run does not read them.
-        OptionFuture::from(
-            self.catalog.shared().pending.flush_commits_preceding(directory.as_bytes()),
-        )
-        .await;
+        let path = directory.as_bytes();
+        if let Some(decided) = self.catalog.shared().pending.flush_commits_preceding(path) {
+            decided.await;
+        }
         for database in self.catalog.databases_in(directory) {
             database.state().until_visible(index).await;
         }
@@ -230,9 +233,8 @@ impl<'a> Visibility<'a> {
     /// Blocks until the tree's pages contain all committed changes of files, and returns whether they do. For any other
     /// database, it returns true at once.
     ///
-    /// For speed, some changes of files are logged as small records instead of transactions of the tree. A later
-    /// transaction *folds* them into the tree's pages. Whoever copies the tree gets only its pages, and so has to wait
-    /// for that. The wait ends early if there is no quorum, because the folding transaction could not be committed.
+    /// Whoever copies the tree gets only its pages, and so has to wait until the records are folded. The wait ends early
+    /// if there is no quorum, because the folding transaction could not be committed.
     pub(crate) fn block_until_folded(self, name: &DatabaseName, timeout: Duration) -> bool {
         if !name.is_tree() {
             return true;

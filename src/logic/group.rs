@@ -6,9 +6,10 @@
 //!
 //! 1. A commit goes into the WAL and the wal-index at once, and its program releases the write lock. The next writer
 //!    does the same. These commits are the *group*, and their frames are *pending*.
-//! 2. No program may learn of them yet. So the daemon, which serves the files through FUSE, holds back the system call
-//!    with which each COMMIT ends, and each read of a pending frame. For each such [`FrameRequest`], it asks
-//!    [`GroupProgress::answer`] whether to answer.
+//! 2. No program may learn of them yet. So the daemon, which serves the files through FUSE, holds back each read of a
+//!    pending frame, and the system call with which each COMMIT ends. The next writer may read those frames, and waits
+//!    only before its program would see a row from them, or after a rollback. For each such [`FrameRequest`], the daemon
+//!    asks [`GroupProgress::answer`] whether to answer.
 //! 3. The daemon proposes the commits to the log. When the log accepts them, the requests succeed.
 //!
 //! If the log refuses the proposal, or does not decide in time, the group is *withdrawn*: the daemon appends frames
@@ -16,7 +17,7 @@
 //! frames, so reads go on without a quorum. A proposal that was only late may still be accepted afterwards, which
 //! [`WithdrawnProposal`] tracks.
 //!
-//! A commit that changes the first page may join a group only if [`changes_only_counters`].
+//! A commit that changes the first page has to pass [`may_join_group`].
 
 use std::ops::RangeInclusive;
 
@@ -37,11 +38,13 @@ pub struct WithdrawnGroup {
     pub proposal: WithdrawnProposal,
 }
 
-/// The fate of the proposal that was on its way to the log when its group was withdrawn. The proposal has the group's
-/// commits up to the variant's `last_frame`. Any later commits of the group were never proposed, and have failed.
+/// The fate of the proposal that was on its way to the log when its group was withdrawn. The proposal may have only the
+/// first commits of the group, up to the variant's own `last_frame`. The later ones were never proposed, and have failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum WithdrawnProposal {
     /// Nothing was proposed, or the log has refused the proposal.
+    #[serde(rename = "Refused")]
+    // RENAME Refused -> NotCommitted
     Refused,
     /// The proposal `id` has no verdict yet.
     Undecided { id: TransactionId, last_frame: u32 },
@@ -53,7 +56,7 @@ pub enum WithdrawnProposal {
     Accepted { index: u64, last_frame: u32 },
 }
 
-/// Why a program asks about a frame.
+/// Why a program asks about a frame. All but `Read` come from the project's library within the program's SQLite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum FrameRequest {
     /// The program reads the frame.
@@ -121,8 +124,10 @@ impl GroupProgress {
 }
 
 /// Whether a commit that changes the database's first page from `before` to `after` may join a group. The next writer
-/// reads that page before it has the write lock. So the database may only grow, and the page may differ only in the
-/// counters and the free list of its header ("Database File Format", 1.3).
+/// reads that page before it has the write lock, and so before the verdict, which is safe only if the page tells it
+/// nothing of the commit's content, such as a new schema. So the database may only grow, and the page may differ only in
+/// the counters and the free list of its header ("Database File Format", 1.3).
+// RENAME changes_only_counters -> may_join_group
 pub fn changes_only_counters(before: &[u8], after: &[u8]) -> bool {
     const PAGE_COUNT: std::ops::Range<usize> = 28..32;
     // Bytes 24 to 39 are the change counter, the page count and the free list, and 92 to 99 the version numbers.

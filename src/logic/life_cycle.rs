@@ -14,10 +14,12 @@
 //! | `File` | `Database` | SQLite locks a file of valid pages that nobody else has locked. |
 //! | `EmptyDatabase` | `Database` | SQLite begins the first commit. |
 //! | `EmptyDatabase` | `File` | It is written without SQLite, or its first page is not SQLite's. |
-//! | `Database` | `File` | A program writes or write-locks it without SQLite, while nobody uses it. |
+//! | `Database` | `File` | A program writes or write-locks it without SQLite, while SQLite does not have it open. |
 //!
 //! Before a lock or a write, the crates `files` and `mount` observe the form, pass the [`Call`] to [`Form::step`], and
 //! carry out the resulting [`Step`].
+//!
+//! [`directory_proof`] makes a related decision: whether a process that locks a database also sees its directory.
 
 mod directory_proof;
 
@@ -54,13 +56,13 @@ pub enum Form {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Content {
     Empty,
-    /// The file has SQLite's pages, and no other byte.
+    /// The file is a valid SQLite database, with nothing after its last page.
     Pages,
     /// Anything else, such as text or an encrypted database.
     Other,
 }
 
-/// What the programs of all nodes do with an ordinary file. If several variants apply, the last one counts.
+/// What the programs of all nodes do with an ordinary file. If several variants apply, the one declared last counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum FileUse {
     Unused,
@@ -83,7 +85,7 @@ impl FileUse {
 /// What the programs of this node do with a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DatabaseUse {
-    /// No handle has ever locked the database.
+    /// SQLite is not connected: none of the open handles has locked the database, and no file beside it is open.
     Unused,
     /// A handle has locked the database before, so SQLite is connected, but no lock is held now.
     Idle,
@@ -187,26 +189,21 @@ fn step_of_empty_database(call: Call, file_use: FileUse, database_use: DatabaseU
             (DatabaseUse::Locked, _) => Step::Refuse,
         };
     }
-    // SQLite locks before it writes, so a write while no handle has ever locked comes from another program.
-    let has_connection = database_use != DatabaseUse::Unused;
-    match call {
-        Call::SqliteLock => Step::Stay,
+    // SQLite locks before it writes, so a write while it is not connected comes from another program.
+    match (call, database_use) {
         // The first page begins the first commit.
-        Call::SqliteHeader if has_connection => {
-            if file_use == FileUse::BeingConverted {
-                Step::Wait
-            } else {
-                Step::ToDatabase
-            }
+        (Call::SqliteHeader, DatabaseUse::Idle | DatabaseUse::Locked) => {
+            if file_use == FileUse::BeingConverted { Step::Wait } else { Step::ToDatabase }
         }
-        Call::WriteOrTruncate if has_connection => Step::Stay,
+        (Call::SqliteLock, _)
+        | (Call::WriteOrTruncate, DatabaseUse::Idle | DatabaseUse::Locked) => Step::Stay,
         // The name cannot become a file for another program while a connection holds a lock.
-        Call::OtherWriteLock if database_use == DatabaseUse::Locked => Step::Refuse,
+        (Call::OtherWriteLock, DatabaseUse::Locked) => Step::Refuse,
         // The call is not SQLite's. A foreign header makes the name a file even while it is locked: the holder of the
         // lock is then the writer itself (SQLCipher), and its locks move to the file.
-        Call::SqliteHeader | Call::WriteOrTruncate | Call::OtherWriteLock | Call::OtherHeader => {
-            Step::ToFile
-        }
+        (Call::SqliteHeader | Call::WriteOrTruncate, DatabaseUse::Unused)
+        | (Call::OtherWriteLock, DatabaseUse::Unused | DatabaseUse::Idle)
+        | (Call::OtherHeader, _) => Step::ToFile,
     }
 }
 

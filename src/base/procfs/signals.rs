@@ -35,28 +35,31 @@ pub enum Interruption {
 }
 
 /// Whether the process has a pending signal that it does not block.
+// RENAME has_signal -> has_unblocked_signal
 pub fn has_signal(pid: u32) -> bool {
     status_of(pid).is_some_and(|status| unblocked_signals(&status) != 0)
 }
 
-/// Whether the main thread of a process shows a pending signal, or has exited. If not, no signal to the process as a
-/// whole is still to be handled.
+/// A cheap test whether the threads of a process need a closer look: its main thread shows a pending signal, blocked or
+/// not, or has exited and so says nothing about the others. False rules out a signal to the process as a whole.
 pub fn may_have_signal(pid: u32) -> bool {
     status_of(pid).is_some_and(|status| is_exiting(&status) || status.sigpnd | status.shdpnd != 0)
 }
 
 /// Returns what interrupts a thread that waits in a system call, or that closes the files of a process that exits.
 ///
-/// An exit without a signal is no interruption, because the parent takes it for a success. The kernel drops every
-/// signal that comes after the exit has begun (`prepare_signal`, kernel/signal.c).
+/// An exit without a signal is no interruption: the parent takes it for a success, so the last `close` must go on waiting
+/// for its commit. The kernel drops every signal that comes after the exit has begun (`prepare_signal`, kernel/signal.c).
 pub fn interruption_of(thread: u32) -> Option<Interruption> {
     let status = status_of(thread)?;
     if is_exiting(&status) {
-        // Reading `stat` waits for an `execve` that is closing files (`do_task_stat`, fs/proc/array.c), so it is read
-        // only here. It may hide the exit code, but a signal from outside also stays pending for the process.
-        let is_killed = is_fatal(&status, status.shdpnd & !status.sigblk)
+        // A signal from outside stays pending for the process.
+        let has_fatal_signal = is_fatal(&status, status.shdpnd & !status.sigblk);
+        // Any other shows only in the exit code, which `stat` hides from a reader that may not trace the process. Reading
+        // that file waits for an `execve` that is closing files (`do_task_stat`, fs/proc/array.c), so it is read only here.
+        let has_signal_in_exit_code =
             || Stat::read(thread).is_some_and(|stat| stat.exits_by_signal());
-        return is_killed.then_some(Interruption::Death);
+        return (has_fatal_signal || has_signal_in_exit_code()).then_some(Interruption::Death);
     }
     let signals = unblocked_signals(&status);
     if is_fatal(&status, signals) {

@@ -74,7 +74,7 @@ impl Stat {
     }
 
     /// Whether the parent will learn that a signal has ended the process. [`Self::is_killed`] also holds for a thread that
-    /// another one has taken along in its exit. A reader that may not trace the process always gets false.
+    /// the kernel kills because another one has called `exit_group`. A reader that may not trace the process always gets false.
     pub fn exits_by_signal(&self) -> bool {
         // The lowest seven bits of a status are the signal (wait(2)).
         self.exit_code.is_some_and(|status| status & 0x7f != 0)

@@ -84,7 +84,7 @@ pub enum Copy {
 }
 
 impl CheckedDatabase {
-    /// Whether the same transaction led to different contents on two nodes, which must never happen (one-history).
+    /// Whether the same transaction led to different contents on two nodes, which must never happen.
     /// Copies at different transactions cannot be compared here, so `has_difference` has the nodes' own finding.
     #[must_use]
     pub fn differs(&self) -> bool {

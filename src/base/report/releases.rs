@@ -96,11 +96,11 @@ pub struct Release {
     pub began_ms: i64,
     // When its operation ended. It is `None` while that is under way.
     pub ended_ms: Option<i64>,
+    // The time of the backup that was taken just before this release, or `None` if the data were not saved there.
     /// When the backup had the data as the release before it has left them. The history's `saved` names that state exactly.
-    // It is `None` if the data were not saved in the backup.
     pub data_before_ms: Option<i64>,
+    // The time to which a rollback or a restore has set the data back, or `None` for any other release.
     /// The time to which it has set the data back.
-    // It is `None` if the data were not set back, as in an update.
     pub data_from_ms: Option<i64>,
     pub outcome: ReleaseOutcome,
     /// Why it has failed, or was taken back.
@@ -114,11 +114,14 @@ impl Release {
     }
 }
 
+// Identifies the data that an operation has saved, either in the cluster's backup or in a copy on the local disk. When
+// they are restored, they are verified against these checksums.
 /// The state of an application's data when an operation had stopped it. Going back restores this state, and compares.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 pub struct SavedState {
     /// An entry of the log at which the application had this state.
     pub entry: u64,
+    // The first log entry from which the data may differ from this state.
     /// It kept this state up to the entry before this one. The cluster fills that in when the operation goes on.
     pub until_entry: Option<u64>,
     /// A hash of the names and the checksums of its databases.
@@ -139,12 +142,14 @@ pub struct ReleaseHistory {
     /// The oldest one comes first.
     pub releases: Vec<Release>,
     pub operation: Option<OperationStatus>,
+    // The data that each release's operation has saved. Releases that litefs-py 0.5 has made lack this.
     /// The state that each release has found at its stop, by the release's number. Those of version 0.5 have none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub saved: BTreeMap<u64, SavedState>,
 }
 
 impl ReleaseHistory {
+    // RENAME numbered -> release_by_number
     pub fn numbered(&self, number: u64) -> Option<&Release> {
         self.releases.iter().find(|release| release.number == number)
     }

@@ -15,9 +15,9 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+// At most one of `at`, `position` and `state` may be given, and without any of them the newest state is restored. The
+// node passes the fields on as options of `litefs-py restore`.
 /// What to restore into the cluster. Without `at` and `position`, the newest state is restored.
-// `state` can stand in for either. Giving more than one of the three fails.
-// The node passes the fields on as options of `litefs-py restore`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreRequest {
@@ -61,15 +61,15 @@ pub struct RestoredState {
     pub position: String,
     /// When the state was backed up, in milliseconds since 1970.
     pub time_ms: i64,
-    // The fields whose names begin with `undo_` say how to undo the restore. For a database, request `undo_position` as
-    // `position`. For a file or a directory, request `undo_entry` as `at`, in the form `entry:NUMBER`. `undo_at` is the
-    // time of that same entry. They are `None` if the replaced content was not backed up.
+    // To undo the restore of a database, request `undo_position` as `position`. For a file or a directory, request
+    // `undo_entry` as `at`, in the form `entry:NUMBER`. These fields are `None` if the replaced content was not backed up.
     /// The position that was replaced. Restore to it to undo this restore.
     pub undo_position: Option<String>,
     /// The index of the log entry as of which a file or a directory was restored.
     pub index: Option<u64>,
     /// The time to restore to in order to undo the restore of a file or a directory.
     pub undo_at: Option<String>,
+    // The log entry for the time `undo_at`.
     /// The entry of the log that this time stands for. `entry:NUMBER` names it wherever a time can be given.
     #[serde(default)]
     pub undo_entry: Option<u64>,
@@ -159,7 +159,8 @@ pub struct ContentsRequest {
     /// The time of the state, or the name of a restore point. A time of day alone is in the zone of the node's machine.
     /// Without `at` and `state`, the present state is listed.
     pub at: Option<String>,
-    /// The same as `at`, except that a time without a zone is in UTC. If both are given, this one is used.
+    /// The same as `at`, except that a time without a zone is in UTC. Unlike in a [`RestoreRequest`], both may be given,
+    /// and this one is then used.
     pub state: Option<String>,
 }
 

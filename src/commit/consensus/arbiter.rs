@@ -15,8 +15,8 @@
 //! only in the leader's memory, and safety does not depend on it: each transaction names the state of the database on
 //! which it is based, and the log refuses a stale one. The lock only spares writers that refusal.
 //!
-//! This file has those steps. [`recovery`] finds out who holds a lock after an election or a node's failure, and
-//! [`proposals`] tracks what is in flight.
+//! This file has steps 1, 3 and 4. [`proposals`] has step 2, and [`recovery`] finds out who holds a lock after an
+//! election or a node's failure.
 
 mod proposals;
 mod recovery;
@@ -102,17 +102,22 @@ pub struct Arbiter {
     local_holder: Weak<dyn LocalHolder>,
     /// The state of the term that this node leads. It is `None` on a follower.
     leading: Mutex<Option<LeaderTerm>>,
+    /// Notified when the table's next deadline changes.
+    deadline_changed: Notify,
+
+    // These two belong to `proposals`.
     /// The proposals that arrived before `leading` was set. Lock `leading` first if both are needed.
     early_proposals: Mutex<HashMap<TransactionId, EarlyProposal>>,
+    /// Notified when a node is gone, so that its proposals are abandoned at once.
+    node_departed: Notify,
+
+    // These two belong to `recovery`.
     /// When each node's process ended, for the nodes that have not come back.
     exited_at: Mutex<HashMap<NodeId, Duration>>,
     /// How long each node's locks are kept for its next daemon, if the node has reported that. A restarted daemon can
     /// continue the open transactions of its applications.
-    return_times: Mutex<HashMap<NodeId, Duration>>,
-    /// Notified when the table's next deadline changes.
-    deadline_changed: Notify,
-    /// Notified when a node is gone, so that its proposals are abandoned at once.
-    node_departed: Notify,
+    restart_graces: Mutex<HashMap<NodeId, Duration>>,
+
     weak_self: Weak<Arbiter>,
 }
 
@@ -133,7 +138,7 @@ impl Arbiter {
             leading: Mutex::new(None),
             early_proposals: Mutex::default(),
             exited_at: Mutex::default(),
-            return_times: Mutex::default(),
+            restart_graces: Mutex::default(),
             deadline_changed: Notify::new(),
             node_departed: Notify::new(),
             weak_self: Weak::clone(this),
@@ -151,6 +156,7 @@ impl Arbiter {
             if term != term_of_table {
                 *self.leading.lock() = None;
                 if let Some(term) = term {
+                    // This makes the table, and asks the nodes for their locks (`recovery`).
                     self.begin_term(term);
                 }
             }
@@ -327,9 +333,9 @@ impl Arbiter {
         }
     }
 
-    /// Frees the lock by force if the database's application has moved away from the holder's node. A recall would wait
-    /// for a transaction there to end, and the application could not write on its new machine meanwhile. `requester` is
-    /// the node that has just asked for the lock.
+    /// Frees the lock by force if the database belongs to an application that the cluster has moved away from the
+    /// holder's node. A recall would wait for a transaction there to end, and the application could not write on its new
+    /// machine meanwhile. `requester` is the node that has just asked for the lock.
     fn free_if_holder_may_not_write(&self, term: u64, database: &DatabaseName, requester: NodeId) {
         let held = self
             .leading
@@ -342,6 +348,17 @@ impl Arbiter {
             return;
         }
         self.release(term, database, node, ticket);
+        self.notify_former_holder(term, database, node, ticket);
+    }
+
+    /// Tells a node that its lock was freed by force, until that has arrived once.
+    fn notify_former_holder(
+        &self,
+        term: u64,
+        database: &DatabaseName,
+        node: NodeId,
+        ticket: Ticket,
+    ) {
         let Some(arbiter) = self.weak_self.upgrade() else { return };
         let database = database.clone();
         if node == self.group.own_id() {
@@ -366,9 +383,10 @@ impl Arbiter {
         }
     }
 
-    /// Whether the table has begun to grant locks. It is always true on a node that does not lead.
+    /// Whether this node is past asking who holds which lock. Only a new leader does that, so this is true on a follower.
+    // RENAME is_open -> is_done_collecting_locks
     pub fn is_open(&self) -> bool {
-        self.leading.lock().as_ref().is_none_or(|leading| leading.table.is_open())
+        self.leading.lock().as_ref().is_none_or(|leading| leading.table.may_grant())
     }
 
     /// The node that has a database's write lock. Only the leader knows it.

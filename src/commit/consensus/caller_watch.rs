@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 use litefs_py_base::panics;
 use litefs_py_base::procfs::{self, Interruption};
 
-/// How long a call waits before its caller is watched, and the shortest pause between two rounds of the watching
-/// thread.
+/// The shortest pause between two rounds of the watching thread. The users of [`CallerWatcher`] also let a call wait this
+/// long before they have its caller watched.
 pub const CALLER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest pause between two rounds.
 const SLEEP_MAX: Duration = Duration::from_secs(5);
@@ -31,7 +31,7 @@ const SLEEP_FACTOR: u32 = 50;
 /// A thorough round is repeated after this many times its duration. So these rounds use about 0.5 % of a core.
 const THOROUGH_FACTOR: u32 = 200;
 
-/// The thread that waits for a call, by its id. The id is 0 for a thread outside the daemon's PID namespace.
+/// Who waits for a call, by the id of its thread or process. The id is 0 outside the daemon's PID namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Caller {
     Thread(u32),

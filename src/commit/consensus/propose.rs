@@ -5,9 +5,11 @@
 //! 1. [`Proposer::submit`] gives the command an id, registers it as *undecided*, and starts a task for it.
 //! 2. The task ([`sending`]) repeats the command to the leader until there is a verdict.
 //! 3. The thread that applies the log calls [`Proposer::deliver_verdict`], which passes it to the caller's [`OnEvent`].
+//!    It also tells that thread whether the caller has put the pages into this node's files already ([`LocalPages`]).
 //!
-//! The caller may stop waiting earlier, at its [`WaitLimit`]. It then gets [`Event::TimedOut`] before the verdict, and
-//! the transaction is *indeterminate*: it may still be committed.
+//! The caller may stop waiting earlier, at its [`WaitLimit`]: a timeout, or the death of the program that commits. It
+//! then gets [`Event::TimedOut`] before the verdict, and the transaction is *indeterminate*. The task asks the log to
+//! *abandon* it, but it may still be committed.
 //!
 //! # Rules
 //! - **Only the applied log gives a verdict.** It comes from this node's own applied log, and the leader's answer only
@@ -42,7 +44,7 @@ use litefs_py_logic::cluster::{Command, KEPT_VERDICTS, State, Verdict};
 enum Origin {
     /// A program or the daemon has written them into this node's files.
     LocalFiles,
-    /// They are not in the files, as with an import, and have to be applied from the log.
+    /// They may not be in the files, as with an import, so the entry is applied from the log.
     External,
 }
 
@@ -186,9 +188,8 @@ impl Proposer {
         });
     }
 
-    /// Like [`Self::submit`], for a command whose pages may not be in this node's files, such as an import or a group
-    /// of commits. If the command is accepted, it is queued for its database like another node's transaction. The
-    /// database skips it if `on_event` has recorded the entry as applied.
+    /// Like [`Self::submit`], for a command whose pages may not be in this node's files, such as an import. Its verdict
+    /// reports [`LocalPages::MayBeMissing`].
     pub(crate) fn submit_external(
         self: &Arc<Self>,
         make: impl FnOnce(TransactionId) -> Command,
@@ -301,6 +302,7 @@ impl Proposer {
             id,
             Event::Verdict { verdict, entry, late, in_snapshot: source == VerdictSource::Snapshot },
         );
+        // A writer that has timed out was told of a failure, so its pages cannot be relied on.
         match proposal.origin {
             Origin::LocalFiles if !late => LocalPages::Written,
             _ => LocalPages::MayBeMissing,
@@ -322,6 +324,7 @@ impl Proposer {
             return;
         };
         proposal.timed_out = true;
+        // The list for the status has only proposals with a database. The total below counts all.
         if let Some(database) = proposal.database.clone() {
             self.indeterminate.add(id, database);
         }

@@ -7,6 +7,9 @@
 //! In the table below, `Name = 64: Versioned<Request> as N => Versioned<Answer> as M` declares a call. All share the
 //! method number 64. A message is a version byte, the tag `N` or `M` if it has one, and the value in postcard's
 //! encoding. So the tags, and the order of fields and variants, must never change.
+//!
+//! A request's tag selects the call, so a new call takes a tag above all earlier ones. An answer's tag selects nothing,
+//! and is only part of the format.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +22,7 @@ use litefs_py_store::CommitTime;
 pub const WRITE_METHOD: u8 = ProposeCall::NUMBER;
 
 calls! {
-    /// Asks the leader of this term to put a command into the log. The answer does not say whether the command is
+    /// `(term, command)`: asks the leader of `term` to put the command into the log. The answer does not say whether it is
     /// accepted: the proposer learns that from its own applied log.
     pub ProposeCall = 64: Versioned<(u64, Command)> as 0 => Versioned<()> as 0;
     /// Asks the leader for the write lock of a database. A repeated request with the same ticket keeps its place in the
@@ -29,23 +32,25 @@ calls! {
     pub UnlockCall = 64: Versioned<LockTicket> as 2 => Versioned<()> as 0;
     /// The leader asks a node to release a lock, because somebody waits for it.
     pub RecallCall = 64: Versioned<LockTicket> as 3 => Versioned<()> as 0;
-    /// The leader of this new term asks a node which locks it holds, so as not to grant them to a second node.
+    /// `term`: the leader of that new term asks a node which locks it holds, so as not to grant them to a second node.
     pub HeldCall = 64: Versioned<u64> as 4 => Versioned<Vec<(DatabaseName, Ticket)>> as 4;
-    /// Asks a node to fetch the staged file with this hash and length from the caller, which is about to propose it.
+    /// `(sha256, length)`: asks a node to fetch that staged file from the caller, which is about to propose it.
     pub StageCall = 64: Versioned<([u8; 32], u64)> as 5 => Versioned<Progress>;
     /// Asks which program writes this database. The leader knows the node, and that node knows the program.
     pub WriterCall = 64: Versioned<DatabaseName> as 6 => Versioned<Writer> as 5;
-    /// Tells the leader of this new term that the caller was waiting for this database's lock when this previous leader
-    /// died. A node that does not lead yet answers `Waiting`.
+    /// `(term, database, previous_leader)`: tells the leader of the new `term` that the caller was waiting for the
+    /// database's lock when `previous_leader` died. The new leader then keeps the lock for that node, which probably held
+    /// it. A node that does not lead yet answers `Waiting`.
     pub WaitedForCall = 64: Versioned<(u64, DatabaseName, NodeId)> as 7 => Versioned<Progress>;
     /// Asks a node whether its programs use this path, as a database or as an ordinary file.
     pub UsageCall = 64: Versioned<DatabaseName> as 9 => Versioned<Usage> as 6;
-    /// Announces that the caller is about to commit the transaction with this number to the internal database of files
-    /// and directories. The keys identify what it changes, so that readers of those can wait for it.
+    /// `(txid, keys)`: announces that the caller is about to commit that transaction to the internal database of files
+    /// and directories. The keys stand for the files and names that it changes, so that their readers can wait for it.
     pub AnnounceCall = 64: Versioned<(u64, Vec<u64>)> as 10 => Versioned<()> as 0;
     /// Asks when this database was last committed to.
     pub CommitTimeCall = 64: Versioned<DatabaseName> as 11 => Versioned<Option<CommitTime>> as 7;
-    /// Like [`AnnounceCall`], for the caller's logged changes of files in this directory, up to this sequence number.
+    /// `(directory, last_number, keys)`: like [`AnnounceCall`], for the changes of files in an application's directory that
+    /// the caller puts into the log as small numbered *records*, without a transaction.
     pub AnnounceRecordsCall = 64: Versioned<(String, i64, Vec<u64>)> as 14 => Versioned<()> as 0;
 }
 

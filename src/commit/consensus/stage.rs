@@ -4,6 +4,7 @@
 //! entry without the file has to fetch it before it takes any later entry, and so holds up all databases. So the
 //! proposer first asks the other nodes to fetch the file from it ([`StagedPayload::distribute`]). Each answers `Waiting`
 //! until it has the file, and is asked again. Only the leader has to get the file before the proposal.
+//! So to *send* the file, here, is to ask a node to fetch it, and to wait for that.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,6 +48,7 @@ impl StagedPayload {
     }
 
     /// Postpones the removal of this node's file. A staged file that no log entry names is removed after a while.
+    // RENAME keep -> postpone_removal
     pub fn keep(self, group: &SharedGroup) {
         group.keep_staged(self.sha256, self.len);
     }

@@ -1,8 +1,9 @@
 //! [`PendingQueues`], the registry of the queues with this node's changes that no quorum has yet.
 //!
 //! With write-behind, an application's changes return to it before the Raft log has accepted them, and are *pending*
-//! until then. A queue ([`PendingChanges`]) sends them. There is one for each *epoch*, which is one period in which this
-//! node has the right (the *grant*) to run an application.
+//! until then. They are the commits of its databases, and the changes of its ordinary files. A queue
+//! ([`PendingChanges`]) sends them. There is one for each *epoch*, which is one period in which this node has the right
+//! (the *grant*) to run an application.
 //!
 //! Meanwhile, the application's supervisor process holds its network output back, in an *output gate*. For that, the
 //! queue is *counted*: it numbers its changes, and shares how far they have come in a file of counters. Without
@@ -57,6 +58,7 @@ impl PendingQueues {
     }
 
     /// The queue of an epoch with write-behind, or `None` if the epoch has no counted queue.
+    // RENAME counted_queue -> write_behind_queue
     pub fn counted_queue(&self, epoch: u64) -> Option<Arc<PendingChanges>> {
         let queue = self.by_epoch.lock().get(&epoch).cloned();
         queue.filter(|queue| queue.is_counted())
@@ -84,7 +86,7 @@ impl PendingQueues {
     }
 
     /// Like [`Self::begin_counting_epoch`], for a supervisor that is already running and whose file of counters is gone.
-    /// The changes are then counted only in memory.
+    /// The changes are then counted only in memory. The supervisor cannot read those counts, and waits for all changes.
     pub fn begin_counting_in_memory(&self, epoch: u64) -> Arc<PendingChanges> {
         let queue = self.queue_or_create(epoch);
         let no_counters_file = None;
@@ -103,7 +105,8 @@ impl PendingQueues {
         self.context.is_granted(epoch)
     }
 
-    /// Whether the applied log has ended the grant of this epoch.
+    /// Whether the applied log has ended the grant of this epoch. An epoch whose grant this node has not applied yet is
+    /// neither granted nor ended.
     pub fn has_ended(&self, epoch: u64) -> bool {
         self.context.has_ended(epoch)
     }
@@ -135,8 +138,7 @@ impl PendingQueues {
         self.all().iter().any(|queue| queue.has_commits())
     }
 
-    /// The databases with pending commits, in those applications whose oldest commit has been pending for at least
-    /// `oldest_commit_age`.
+    /// The databases with pending commits, in those applications whose oldest commit has been pending for at least `age`.
     pub fn overdue_databases(&self, age: Duration) -> Vec<String> {
         let is_overdue =
             |queue: &Arc<PendingChanges>| queue.age().is_some_and(|oldest| oldest >= age);
@@ -144,7 +146,8 @@ impl PendingQueues {
         overdue.flat_map(|queue| queue.database_names()).map(|name| name.to_string()).collect()
     }
 
-    /// The ids of the queues' proposals that the log has not decided yet, in the epochs that `is_current` rejects.
+    /// The ids of the queues' proposals that the log has not decided yet, in the epochs that `is_current` rejects. The
+    /// caller supplies that test because it judges by a snapshot, which is ahead of the applied log.
     pub(crate) fn undecided_proposals_of_ended_epochs(
         &self,
         is_current: impl Fn(u64) -> bool,

@@ -6,14 +6,16 @@
 //!
 //! 1. The file operation makes a *record*, a description of the change. The COMMIT leaves its frames in the WAL, as a
 //!    *pending commit*. This file gives each change the next *change number*.
-//! 2. [`sending`] proposes the pending commits and the records as one log entry, a *bundle*. A change that a quorum has
-//!    accepted is *settled*.
+//! 2. [`sending`] proposes the pending commits and the records as one log entry, a *bundle*. The log accepts or refuses
+//!    it, which is the *verdict*. An accepted change is *settled*.
 //! 3. Meanwhile, the application's supervisor process holds the answer back in its *output gate*, until all earlier
 //!    changes are settled ([`waiting`]). So no client hears of a change that is then lost. The supervisor reads two
 //!    counters from a shared file: the number of the newest change, and that of the last settled one.
 //!
 //! A write to a file that is still open is a third kind of change. It gets a number too, but stays in the file's *draft*
-//! on this node until the output gate waits for it.
+//! on this node. When the output gate waits for it, the draft is turned into records or a transaction.
+//!
+//! An application without write-behind has a queue too, which only sends its records.
 //!
 //! A queue serves one *epoch*, which is one period in which this node has the right (the *grant*) to run the
 //! application. When the epoch ends, the log refuses its remaining changes.
@@ -22,9 +24,10 @@
 //!
 //! # Rules
 //! - **Write-behind is bounded.** A commit waits for its verdict if an earlier one has been pending for 100 ms, or if
-//!   its bundle would exceed the setting `raft.staged_above`. Without this, a partitioned node acknowledges seconds of
-//!   work.
+//!   its bundle would be too large for a log entry (the setting `raft.staged_above`). Without this, a partitioned node
+//!   acknowledges seconds of work.
 
+mod flushing;
 mod inherit;
 mod local_sync;
 mod sending;
@@ -77,7 +80,7 @@ struct State {
 ///
 /// # Life cycle
 ///
-/// [`super::AllPending`] makes it for the first record or the output gate of an epoch, or when the previous daemon has
+/// [`super::PendingQueues`] makes it for the first record or the output gate of an epoch, or when the previous daemon has
 /// left one. It is dropped when the epoch has ended and no commit is pending.
 ///
 /// # Invariants
@@ -165,6 +168,7 @@ impl PendingChanges {
     }
 
     /// The id of the file of counters. The supervisor compares it with the id of the file that it has mapped.
+    // RENAME gate_id -> counters_id
     pub fn gate_id(&self) -> Option<u32> {
         self.state.lock().counters().map(|file| file.counters.id())
     }
@@ -217,7 +221,6 @@ impl PendingChanges {
     /// Gives a change number to a write to a file that is still open.
     pub(crate) fn add_draft_write(&self) {
         let state = &mut *self.state.lock();
-        // `Pending` stores nothing of a record but its change number, so this serves for a write too.
         state.pending.add_record();
         state.draft_writes.add(state.pending.newest_change());
         state.share_counters();

@@ -38,6 +38,11 @@ impl DraftWrites {
         self.0 = rest.filter(|numbers| !numbers.is_empty());
     }
 
+    /// Whether one of the changes up to this number may be a write that no quorum has.
+    pub fn has_unsettled_up_to(&self, number: u64) -> bool {
+        self.settled() < number
+    }
+
     /// The number up to which no write is waiting. It is `u64::MAX` if none is.
     pub fn settled(&self) -> u64 {
         self.0.as_ref().map_or(u64::MAX, |numbers| numbers.start() - 1)

@@ -6,6 +6,9 @@
 //! - a transaction for each of the two databases ([`BundlePart`]), and
 //! - a *batch* of *records*, the small descriptions of how the upload's file was created and written.
 //!
+//! Records pass through the log twice. After their batch, a transaction *folds* them into the *tree*, the internal
+//! database of directories and files. They are *uncommitted* until the log has accepted either of the two.
+//!
 //! A queue belongs to one *epoch*, a period in which this node has the right (the *grant*) to run the application. It
 //! uses three things:
 //!
@@ -63,7 +66,7 @@ impl BundlePart {
 ///
 /// No method is called with the queue's lock held, because a database takes that lock under its own mutex.
 pub trait PendingDatabase: Send + Sync {
-    /// Encodes the frames as one transaction. Returns `None` if the database is gone. It blocks the thread.
+    /// Encodes these frames of the WAL as one transaction. Returns `None` if the database is gone. It blocks the thread.
     fn build_part(&self, frames: &Frames) -> Option<BundlePart>;
 
     /// Stores the bundle's id before the log can accept it, so that a restarted daemon can ask what became of the
@@ -80,9 +83,8 @@ pub trait PendingDatabase: Send + Sync {
     fn sync_to_disk(&self);
 }
 
-/// Records normally pass through the log twice: in a batch, and later when they are written into the database of
-/// directories and files ([`RecordStore::fold_into_tree`]). Records that together exceed this many bytes get no batch, and are
-/// written into that database at once.
+/// The largest batch that is sent alone, or with a waiting COMMIT. Those senders check it, and have larger records folded
+/// at once. The batch of a bundle has no limit.
 pub(super) const BATCH_BYTES_MAX: usize = 256 << 10;
 
 /// A batch of records that is being *announced*: the other nodes are told which files it changes, so that their readers
@@ -103,9 +105,8 @@ pub trait RecordStore: Send + Sync {
     /// [`Self::uncommitted`], it must not wait for long.
     fn announce_batch(&self, epoch: u64) -> Option<AnnouncedBatch>;
 
-    /// Writes all records into the internal database of directories and files, in one transaction. The content of
-    /// records whose epoch has ended goes to `lost+found` instead. The future says whether the transaction has
-    /// succeeded.
+    /// Writes all records into the tree, in one transaction. The content of records whose epoch has ended goes to
+    /// `lost+found` instead. The future says whether the transaction has succeeded.
     fn fold_into_tree(self: Arc<Self>) -> BoxFuture<'static, bool>;
 
     /// Syncs the records to this node's disk, so that they survive a power loss. It blocks the thread.
@@ -132,10 +133,12 @@ pub struct NodeContext {
 
 impl NodeContext {
     /// The record store. It is `None` before that is set at the start, and after it is dropped at the end.
+    // RENAME records -> record_store
     pub fn records(&self) -> Option<Arc<dyn RecordStore>> {
         self.record_store.get().and_then(Weak::upgrade)
     }
 
+    // RENAME drafts -> draft_source
     pub fn drafts(&self) -> Option<Arc<dyn DraftSource>> {
         self.draft_source.get().and_then(Weak::upgrade)
     }

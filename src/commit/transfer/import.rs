@@ -128,7 +128,7 @@ impl<'a> Import<'a> {
 
     /// Checks that the name is free, as far as this node knows. A database that a program has created but never
     /// committed to does not count. It has no *incarnation* yet, the id that its first commit gives it.
-    pub(crate) fn must_be_free(self) -> Result<(), TransferError> {
+    pub(crate) fn check_name_is_free(self) -> Result<(), TransferError> {
         let is_taken = self
             .catalog
             .find(self.name)
@@ -139,14 +139,14 @@ impl<'a> Import<'a> {
     /// Creates the database on all nodes.
     pub(crate) async fn commit(self, prepared: Prepared) -> Result<Imported, TransferError> {
         let shared = self.catalog.shared();
-        self.must_be_free()?;
+        self.check_name_is_free()?;
         let Prepared { encoded, payload } = prepared;
         let len = payload_bytes(&payload);
         let limit =
             shared.settings.current().stall_timeout() + Duration::from_secs(len / SPEED_MIN);
-        // Distribute a large file first. The quorum may not include the leader, so it is sent there too.
+        // Distribute a large file first. The quorum might not include the leader, so it is sent there too.
         if let Some(staged) = StagedPayload::from_payload(&payload) {
-            self.stage_on_all_nodes(staged, len).await?;
+            self.stage_on_quorum(staged, len).await?;
             if !staged.send_to_leader(&shared.group, limit).await {
                 return Err(unavailable(
                     self.name,
@@ -187,11 +187,7 @@ impl<'a> Import<'a> {
     }
 
     /// Sends the staged file to all nodes, and succeeds if a quorum has it.
-    async fn stage_on_all_nodes(
-        self,
-        staged: StagedPayload,
-        len: u64,
-    ) -> Result<(), TransferError> {
+    async fn stage_on_quorum(self, staged: StagedPayload, len: u64) -> Result<(), TransferError> {
         let shared = self.catalog.shared();
         let group = &shared.group;
         let others = group.others();

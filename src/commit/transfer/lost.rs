@@ -8,10 +8,12 @@
 //! 2. After the replay, [`LostDatabases::serve_or_set_aside`] verifies the others, and opens them to applications.
 //! 3. [`LostDatabases::fetch_all`] replaces each placeholder with a copy from another node.
 //!
-//! The cluster goes on writing to a lost database, and the placeholder queues those log entries. The copy arrives as of
-//! some entry, and the later ones are applied to it before the first open.
+//! The cluster goes on writing to a lost database, and the placeholder queues those log entries. A fetch drops the ones
+//! so far, and asks for a copy that includes them. The later ones are applied to the copy before the first open.
 //!
-//! An *incarnation* tells apart databases that had the same name at different times. A later one has a higher number.
+//! `database.state()` is a database's state in memory, and `database.store()` its files on disk. Each names an
+//! *incarnation*, which tells apart databases that had the same name at different times. A later one has a higher
+//! number. A placeholder has an incarnation only in memory.
 //!
 //! # Rules
 //! - **Files are checked before they are served.** After a recovery, the node compares checksums, and recomputes them
@@ -85,22 +87,14 @@ impl<'a> LostDatabases<'a> {
                 None => self.take_back(name, expected.incarnation)?,
                 local => local,
             };
-            // Files of a later incarnation will do as well, because all entries since its creation are still in the
-            // log.
-            let can_be_replayed = local.as_ref().is_some_and(|local| {
-                local
-                    .state()
-                    .incarnation()
-                    .is_some_and(|incarnation| incarnation >= expected.incarnation)
-                    && local.store().applied().index >= expected.index
-            });
-            // `last_entries` has the index of the last log entry that changed each database.
-            if can_be_replayed {
+            // Either way, the catalog learns the index of the last log entry that changed the database.
+            if local.as_ref().is_some_and(|local| can_be_replayed(local, expected)) {
                 self.catalog.last_entries().note(name, expected.index);
                 continue;
             }
             if let Some(outdated) = local {
                 tracing::error!(database = %name, "the database's files are damaged, or older than the log expects");
+                // This takes the database out of the catalog, which forgets that index, and moves its files.
                 withdraw_and_set_aside(
                     self.catalog,
                     &outdated,
@@ -140,7 +134,7 @@ impl<'a> LostDatabases<'a> {
     /// # Errors
     /// The files cannot be read or moved.
     pub(crate) fn serve_or_set_aside(self) -> Result<(), StoreError> {
-        // This comes first, so that a database that appears meanwhile is served at once.
+        // From here on the catalog opens each new database at once, which covers those that appear during the loop.
         self.catalog.serve_new_databases();
         for database in self.catalog.all() {
             // A placeholder has no files to verify.
@@ -171,7 +165,7 @@ impl<'a> LostDatabases<'a> {
         // The placeholder takes the name before the damaged database is closed. If the name were free in between, a log
         // entry that arrives then would create a new, empty database.
         self.add_placeholder(&database.name, incarnation, bytes)?;
-        // This closes the database to programs, and leaves its files.
+        // Despite its name, this only closes the database to programs. Its files are moved below.
         database.mark_deleted();
         self.report_lost(&database.name, "its files are not what the log says");
         set_files_aside(self.catalog, database, why)
@@ -295,6 +289,13 @@ impl<'a> LostDatabases<'a> {
         let work = move || put_in_place(&catalog, &database, incoming);
         Ok(tokio::task::spawn_blocking(work).await??)
     }
+}
+
+/// Whether the log has all entries that the local files lack. Files of a later incarnation will do as well, because all
+/// entries since its creation are still in the log.
+fn can_be_replayed(local: &Database, expected: &cluster::DatabaseState) -> bool {
+    local.state().incarnation().is_some_and(|incarnation| incarnation >= expected.incarnation)
+        && local.store().applied().index >= expected.index
 }
 
 /// Whether the database is lost and has only empty files, which name no incarnation.

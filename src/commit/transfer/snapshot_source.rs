@@ -2,8 +2,11 @@
 //!
 //! Only the pages that differ are sent, so both sides read. The sender offers a database with the checksums of its
 //! pages ([`SnapshotSource::open_for_sending`]), and the receiver looks for matching pages in what it has
-//! ([`SnapshotSource::open_local_copy`]). No database is copied beforehand: Raft reads through the trait [`Pages`], which
-//! holds a read transaction.
+//! ([`SnapshotSource::open_local_copy`]). No database is copied beforehand: Raft reads through a [`PageReader`], which
+//! holds a read transaction. The store's `snapshot` methods begin such transactions, and are unrelated to Raft's.
+//!
+//! A read transaction keeps the WAL from being reset, so Raft may end it during a transfer and begin a newer one. The
+//! receiver compares each page with its checksum, and so notices one that has changed meanwhile.
 //!
 //! A *lost* database has damaged files, which are *set aside* (moved away and kept) while it is fetched. An
 //! *incarnation* identifies one life of a database's name.
@@ -20,7 +23,7 @@ use litefs_py_store::{self as store, Snapshot as ReadTransaction};
 
 /// How long [`SnapshotSource::open_for_sending`] waits until the requested log entry is visible to readers on this node. It is
 /// shorter than the asking node's timeout.
-const SHOW_TIMEOUT: Duration = Duration::from_secs(10);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Opens databases page by page. All calls block.
 #[derive(Clone, Copy)]
@@ -48,20 +51,20 @@ impl<'a> SnapshotSource<'a> {
         if database.state().is_lost() {
             return Err(refused("is damaged on this node, too"));
         }
-        wait_until(&database.name, SHOW_TIMEOUT, "to show the requested entry", || {
+        wait_until(&database.name, VISIBILITY_TIMEOUT, "to show the requested entry", || {
             database.state().is_visible(at_least)
         })?;
-        // Begin a read transaction. `reading` keeps the mode of the attempt that succeeds.
+        // Begin a read transaction. `read_mode` keeps the mode of the attempt that succeeds.
         let store = Arc::clone(database.store());
-        let mut reading = ReadMode::Locked;
+        let mut read_mode = ReadMode::Locked;
         let begun = retry_while_busy(BUSY_TIMEOUT, || {
             // A lone writer is a program that has the database to itself, as with `locking_mode=EXCLUSIVE`. It may keep
             // its lock for months, and the other node must not wait for that.
             if database.state().has_lone_writer() {
-                reading = ReadMode::BesideWriter;
+                read_mode = ReadMode::BesideWriter;
                 store.readers().snapshot_beside_writers()
             } else {
-                reading = ReadMode::Locked;
+                read_mode = ReadMode::Locked;
                 store.readers().snapshot_with_sums()
             }
         });
@@ -75,7 +78,7 @@ impl<'a> SnapshotSource<'a> {
         let position = transaction.position;
         let page_size = transaction.page_size();
 
-        let pages = Box::new(LivePages::new(store, transaction, reading));
+        let pages = Box::new(LivePages::new(store, transaction, read_mode));
         Ok(OutgoingDatabase { index, position, page_size, sums, pages })
     }
 
@@ -121,7 +124,7 @@ pub struct LivePages {
     page_size: u32,
     /// The read transaction, or `None` while it is released.
     transaction: Option<ReadTransaction>,
-    reading: ReadMode,
+    read_mode: ReadMode,
 }
 
 impl LivePages {
@@ -129,11 +132,11 @@ impl LivePages {
     pub fn new(
         database: Arc<store::Database>,
         transaction: ReadTransaction,
-        reading: ReadMode,
+        read_mode: ReadMode,
     ) -> Self {
         let incarnation = transaction.incarnation;
         let page_size = transaction.page_size();
-        Self { database, incarnation, page_size, transaction: Some(transaction), reading }
+        Self { database, incarnation, page_size, transaction: Some(transaction), read_mode }
     }
 }
 
@@ -142,7 +145,7 @@ impl PageReader for LivePages {
         self.page_size
     }
 
-    /// Returns false if the database has no such page.
+    /// Returns false if the database has no such page. It fails while there is no read transaction.
     fn read(&mut self, pgno: u32, page: &mut Vec<u8>) -> io::Result<bool> {
         let transaction =
             self.transaction.as_ref().ok_or_else(|| io::Error::other("nothing is held"))?;
@@ -156,7 +159,7 @@ impl PageReader for LivePages {
     fn hold_newest_position(&mut self) -> io::Result<()> {
         self.transaction = None;
         let begin = || {
-            if self.reading == ReadMode::BesideWriter {
+            if self.read_mode == ReadMode::BesideWriter {
                 return self
                     .database
                     .readers()

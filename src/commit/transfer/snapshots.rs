@@ -1,25 +1,22 @@
 //! Installs a Raft snapshot on a node that is too far behind for the log. Applications keep running meanwhile, and see
 //! the new content of a database as one ordinary transaction.
 //!
-//! A snapshot consists of the cluster's state machine and the databases. The sender reads the databases one after the
-//! other while the cluster goes on writing, so each may be newer than the state machine. A local database is *behind* if
-//! it lacks something that the state machine says of it.
+//! A snapshot consists of the *cluster state*, which is Raft's state machine, and the databases. The sender reads the
+//! databases one after the other while the cluster goes on writing, so each may be newer than the cluster state.
+//! [`SnapshotInstall::run`] takes these steps:
 //!
-//! The difficulty is a local COMMIT that waits for its *verdict*, the log's decision to accept or refuse it. It keeps
-//! its database locked, and the entry with its verdict may be among those that the snapshot replaces. So the
-//! installation delivers such verdicts itself, and does so again whenever it waits for a database.
+//! 1. It takes over the cluster state.
+//! 2. It installs each database whose local copy is *behind*, that is, older than the cluster state says. The others
+//!    get the rest from the log. Only the internal database of ordinary files is installed in any case.
+//! 3. It *sets aside* the databases that the cluster does not have: it moves their files away for the operator.
+//! 4. It makes all databases durable.
 //!
-//! An *incarnation* tells apart databases that had the same name at different times. To *set aside* a database is to
-//! move its files away, and keep them for the operator.
+//! A local COMMIT can keep a database locked while it waits for the log, which in turn waits for the snapshot. So each
+//! wait here first ends such transactions ([`local_writers`]).
 //!
-//! # Rules
-//! - **A snapshot never waits for a COMMIT whose verdict it holds up,** or the two would wait for each other.
-//!   - A database that is not behind is left alone ([`SnapshotInstall::needs_install`]). It gets the rest from the log,
-//!     which also decides its COMMITs. Refusing them here could report a committed transaction as refused.
-//!   - On a database that is behind, an undecided COMMIT is refused, and the node gives the cluster's write lock back
-//!     ([`SnapshotInstall::deliver_verdicts`]). Otherwise one doomed writer after another could take the database's lock,
-//!     and keep the snapshot out.
-//!   - The node compares its pages with the sender's without waiting for a writer's lock ([`super::snapshot_source`]).
+//! An *incarnation* tells apart databases that had the same name at different times.
+
+mod local_writers;
 
 use std::io;
 use std::sync::Arc;
@@ -32,8 +29,7 @@ use crate::counters::count;
 use crate::database::Database;
 use crate::database::installation::{self, InstallLock, lock_for_install};
 use litefs_py_base::{EntryId, Incarnation};
-use litefs_py_logic::cluster::{Refusal, State, Verdict};
-use litefs_py_logic::gate::Event;
+use litefs_py_logic::cluster::State;
 use litefs_py_raft::{Content, IncomingDatabase};
 use litefs_py_store::StoreError;
 
@@ -43,13 +39,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy)]
 pub(crate) struct SnapshotInstall<'a> {
     catalog: &'a Catalog,
-    /// The snapshot's state machine.
-    snapshot: &'a State,
+    cluster_state: &'a State,
 }
 
 impl<'a> SnapshotInstall<'a> {
-    pub(crate) fn new(catalog: &'a Catalog, snapshot: &'a State) -> Self {
-        Self { catalog, snapshot }
+    pub(crate) fn new(catalog: &'a Catalog, cluster_state: &'a State) -> Self {
+        Self { catalog, cluster_state }
     }
 
     /// Replaces all databases with those of the snapshot, and makes them durable.
@@ -60,13 +55,13 @@ impl<'a> SnapshotInstall<'a> {
         let shared = self.catalog.shared();
         count(&shared.counters.snapshots_received);
         self.take_over_cluster_state();
-        self.deliver_verdicts();
+        self.unblock_local_writers();
         for incoming in databases {
             self.install_if_needed(incoming).map_err(io::Error::other)?;
         }
         self.set_aside_absent().map_err(io::Error::other)?;
         // From here on, the node counts the snapshot's last entry as applied.
-        self.catalog.last_entries().replace_from_snapshot(self.snapshot, &shared.applied);
+        self.catalog.last_entries().replace_from_snapshot(self.cluster_state, &shared.applied);
         for database in self.catalog.all() {
             self.wait_until_durable_and_visible(&database).map_err(io::Error::other)?;
         }
@@ -76,11 +71,12 @@ impl<'a> SnapshotInstall<'a> {
     /// Takes over what the snapshot has besides databases.
     fn take_over_cluster_state(self) {
         let shared = self.catalog.shared();
-        // The batches are logged changes of ordinary files.
-        shared.batches.take_state(self.snapshot);
-        shared.set_applications(self.snapshot.applications());
-        shared.set_learners(&self.snapshot.registry().learners());
-        // The kernel may still cache file names that the snapshot changes, so wait until those have expired.
+        // The batches are the changes of ordinary files that no database has yet. Readers here now get the snapshot's.
+        shared.batches.take_state(self.cluster_state);
+        shared.set_applications(self.cluster_state.applications());
+        shared.set_learners(&self.cluster_state.registry().learners());
+        // While an application runs here, the kernel caches the names in its directory. If it has just stopped running
+        // here, the snapshot may change those names, so wait until the cache has expired.
         if let Some(left) = shared.sole_writer_cache_time_left() {
             std::thread::sleep(left);
         }
@@ -91,14 +87,16 @@ impl<'a> SnapshotInstall<'a> {
     fn set_aside_absent(self) -> Result<(), StoreError> {
         for database in self.catalog.all() {
             let is_in_snapshot = self
-                .snapshot
+                .cluster_state
                 .database(&database.name)
                 .is_some_and(|entry| Some(entry.incarnation) == database.state().incarnation());
             if is_in_snapshot {
                 continue;
             }
-            // This drops the log entries that still wait to be applied to the database.
-            let has_commits = database.state().drop_queue_for_snapshot(self.snapshot.applied());
+            // This drops the log entries that still wait to be applied to the database, and then says whether anything was
+            // ever committed to it.
+            let has_commits =
+                database.state().drop_queue_for_snapshot(self.cluster_state.applied());
             if has_commits {
                 set_aside_for_snapshot(self.catalog, &database)?;
             }
@@ -109,9 +107,9 @@ impl<'a> SnapshotInstall<'a> {
     /// Syncs a database, and waits until its readers see the snapshot's last entry. A local writer can delay both: it
     /// may hold a lock, or not have made its accepted commit visible in the wal-index yet (`Unpublished`).
     fn wait_until_durable_and_visible(self, database: &Database) -> Result<(), StoreError> {
-        let last_entry = self.snapshot.applied();
+        let last_entry = self.cluster_state.applied();
         loop {
-            self.deliver_verdicts();
+            self.unblock_local_writers();
             match make_durable(database, last_entry) {
                 Ok(()) if database.state().is_visible(last_entry.index) => return Ok(()),
                 Ok(()) | Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {}
@@ -121,61 +119,20 @@ impl<'a> SnapshotInstall<'a> {
         }
     }
 
+    /// Whether the local files lack a transaction that the cluster state has for this database, or belong to another
+    /// incarnation.
     fn is_behind(self, database: &Database) -> bool {
-        !database.local_copy().has_reached(self.snapshot)
+        !database.local_copy().has_reached(self.cluster_state)
     }
 
-    /// Decides this node's waiting COMMITs as far as the snapshot can, and makes the writers on databases that are
-    /// behind fail. Call it before and while waiting for a database, because those transactions keep it locked.
-    fn deliver_verdicts(self) {
-        let shared = self.catalog.shared();
-        let snapshot = self.snapshot;
-        // New proposals must not reuse a transaction id that the snapshot has.
-        shared.proposer.skip_used_ids(snapshot);
-        for (id, name) in shared.proposer.undecided_proposals() {
-            // The state machine remembers the verdict if the proposal was among the replaced entries.
-            let stored_verdict = snapshot.verdict(id);
-            // Otherwise, a COMMIT on a database that is behind was built on outdated pages, and can never be accepted.
-            // Any other COMMIT may still be accepted by a later entry, and goes on waiting.
-            let refusal_if_stale = || {
-                let database = self.catalog.find(name.as_ref()?)?;
-                let is_stale = database.state().awaits_verdict() && self.is_behind(&database);
-                is_stale.then_some(Verdict::Refused(Refusal::Base))
-            };
-            if let Some(verdict) = stored_verdict.or_else(refusal_if_stale) {
-                let EntryId { term, index: last } = snapshot.applied();
-                let index = match verdict {
-                    Verdict::Accepted { index, .. } => index,
-                    Verdict::Refused(_) => last,
-                };
-                shared.proposer.deliver_snapshot_verdict(id, verdict, EntryId { term, index });
-            }
-        }
-        // With write-behind, an application's COMMITs return before their verdict. They are valid only during its
-        // epoch, the period for which the cluster lets this node run it. If the epoch has ended, the log is sure to
-        // refuse them. Refuse them now, because their databases cannot be installed while they are undecided.
-        let is_current = |epoch| snapshot.applications().in_epoch(epoch).is_some();
-        for id in shared.pending.undecided_proposals_of_ended_epochs(is_current) {
-            shared.proposer.deliver_snapshot_verdict(
-                id,
-                Verdict::Refused(Refusal::Grant),
-                snapshot.applied(),
-            );
-        }
-        // A writer on a database that is behind can only fail. This event fails it, and gives the cluster's lock back.
-        for database in self.catalog.all() {
-            if let Some(in_snapshot) = snapshot.database(&database.name)
-                && self.is_behind(&database)
-            {
-                database.step(Event::FellBehind { index: in_snapshot.index });
-            }
-        }
+    /// Names the log entry `index`. A snapshot has only the term of its own last entry, which stands in for the real one.
+    fn entry_at(self, index: u64) -> EntryId {
+        EntryId { term: self.cluster_state.applied().term, index }
     }
 
     /// Installs one database of the snapshot, unless this node's copy needs nothing from it.
     fn install_if_needed(self, incoming: IncomingDatabase) -> Result<(), StoreError> {
-        let term = self.snapshot.applied().term;
-        if self.create_from_received(&incoming, term)? {
+        if self.create_from_received(&incoming)? {
             return Ok(());
         }
         loop {
@@ -184,6 +141,7 @@ impl<'a> SnapshotInstall<'a> {
                 return Ok(());
             }
             if let Some(lock) = self.lock_while_needed(&database, &incoming) {
+                let term = self.cluster_state.applied().term;
                 return install_and_serve(self.catalog, &database, lock, incoming, term);
             }
             // The lock was not taken, so start over. Either the installation is not needed any more, or an application
@@ -211,15 +169,15 @@ impl<'a> SnapshotInstall<'a> {
         Ok(database)
     }
 
-    /// Waits for the database's lock. Before each attempt, it delivers the verdicts for which the holder may be waiting,
-    /// and gives up if the installation is no longer needed.
+    /// Waits for the database's lock. Before each attempt, it ends the local transactions that may hold the lock, and
+    /// gives up if the installation is no longer needed.
     fn lock_while_needed(
         self,
         database: &Arc<Database>,
         incoming: &IncomingDatabase,
     ) -> Option<InstallLock> {
         let before_attempt = || {
-            self.deliver_verdicts();
+            self.unblock_local_writers();
             self.needs_install(database, incoming)
         };
         lock_for_install(
@@ -240,8 +198,8 @@ impl<'a> SnapshotInstall<'a> {
             return false;
         }
         // The tree, the internal database of all ordinary files, is installed even if it is not behind. The other
-        // databases may be newer than the state machine, and the files that their rows refer to must exist. Waiting for
-        // the tree's lock is safe, because a change of the tree keeps no lock while it waits for its verdict.
+        // databases may be newer than the cluster state, and the files that their rows refer to must exist. Waiting for
+        // the tree's lock is safe, because a change of the tree keeps no lock while it waits for the log.
         self.is_behind(database) || database.name.is_tree()
     }
 
@@ -249,7 +207,7 @@ impl<'a> SnapshotInstall<'a> {
     /// incarnation of its own. The cluster has the data of the node that founded it, which overwrites this one. It is
     /// not set aside, because the converted directory still has it. Warns if it is ahead of the founder's, or differs.
     fn warn_if_converted_data_differs(self, database: &Database) {
-        let founder_position = self.snapshot.database(&database.name).map(|it| it.position);
+        let founder_position = self.cluster_state.database(&database.name).map(|it| it.position);
         let here = database.store().head();
         if founder_position.is_some_and(|founder| here.txid >= founder.txid && here != founder) {
             tracing::warn!(
@@ -262,16 +220,12 @@ impl<'a> SnapshotInstall<'a> {
 
     /// The shortcut for a name that this node does not have: the received file itself becomes the database. Returns
     /// false if the name is in use, or no pages were sent.
-    fn create_from_received(
-        self,
-        incoming: &IncomingDatabase,
-        term: u64,
-    ) -> Result<bool, StoreError> {
+    fn create_from_received(self, incoming: &IncomingDatabase) -> Result<bool, StoreError> {
         let Content::Pages(pages) = &incoming.content else { return Ok(false) };
         if self.catalog.find(&incoming.name).is_some() {
             return Ok(false);
         }
-        let entry = EntryId { term, index: incoming.index };
+        let entry = self.entry_at(incoming.index);
         let name = &incoming.name;
         let incarnation = incoming.incarnation;
         let store = self.catalog.store().create_from(name, pages.file(), entry, incarnation)?;
@@ -285,7 +239,8 @@ impl<'a> SnapshotInstall<'a> {
     }
 }
 
-/// Installs a received database, and gives applications access if they had none because their copy was damaged.
+/// Installs a received database, and gives applications access if they had none because their copy was damaged. `term`
+/// stands in for that of the database's last entry, of which the sender names only the index.
 pub fn install_and_serve(
     catalog: &Catalog,
     database: &Arc<Database>,

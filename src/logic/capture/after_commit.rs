@@ -6,7 +6,7 @@
 
 use super::error::CaptureError;
 use super::view::View;
-use super::wal::{WalCapture, WalEvent, end_of, first_frame_change, touches_next};
+use super::wal::{WalCapture, WalEvent, end_of, first_changed_byte_before, touches_next};
 use crate::sqlite::wal::{
     FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalTip, frame_offset, frame_size,
 };
@@ -54,7 +54,7 @@ impl WalCapture {
         if committed.is_checksum_rewrite(view, &tip)? {
             return Ok(WalEvent::Repeat);
         }
-        if let Some(offset) = first_frame_change(view, end_of(&tip))? {
+        if let Some(offset) = first_changed_byte_before(view, end_of(&tip))? {
             return Err(CaptureError::SecondTransaction { offset });
         }
         self.on_padding_write(view, tip, committed)
@@ -70,13 +70,15 @@ impl WalCapture {
         while touches_next(view, &tip) {
             let offset = end_of(&tip);
             // Checksums cannot be verified for an exclusive writer, or after a spill.
-            let ignores_checksum = self.is_exclusive_writer || committed.spilled_from.is_some();
+            let ignores_checksum =
+                self.unverified.is_exclusive_writer || committed.spilled_from.is_some();
             let frame = tip.frame.saturating_add(1);
-            let next_frame = if ignores_checksum && self.completes(view, tip.page_size, frame) {
-                self.read_next_frame(view, &tip)?
-            } else {
-                self.follow(view, &tip)?
-            };
+            let next_frame =
+                if ignores_checksum && self.unverified.completes(view, tip.page_size, frame) {
+                    self.next_unverified_frame(view, &tip)?
+                } else {
+                    self.next_verified_frame(view, &tip)?
+                };
             // The frame is not complete or not valid yet, so nothing becomes visible.
             let Some((header, next)) = next_frame else { return Ok(WalEvent::Pass) };
 
@@ -97,7 +99,7 @@ impl WalCapture {
         }
         // A write that skips a frame is no padding. It must not pass for an exclusive writer, whose commit frames count
         // without a valid checksum.
-        if self.is_exclusive_writer && view.start() > end_of(&tip) {
+        if self.unverified.is_exclusive_writer && view.start() > end_of(&tip) {
             return Err(CaptureError::SecondTransaction { offset: view.start() });
         }
         Ok(WalEvent::Repeat)

@@ -1,7 +1,7 @@
 //! Fuzz targets for [`WalCapture`] and [`JournalCapture`], which find the commit points in SQLite's file operations.
 //!
 //! `tests/fuzz` calls [`wal`] and [`journal`] with arbitrary bytes, which are read as a sequence of operations on a
-//! database's files. A panic is a finding. [`wals`] and [`journals`] give the fuzzer its first inputs.
+//! database's files. A panic is a finding. [`wal_seeds`] and [`journal_seeds`] give the fuzzer its first inputs.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
@@ -11,6 +11,23 @@ use crate::sqlite::{FrameHeader, Salts, WalHeader, WalTip, lock_page};
 
 /// The maximum size of the simulated WAL, in bytes.
 const MAX: usize = 1 << 17;
+
+// The kinds of operations on a WAL.
+const ARBITRARY_BYTES: u8 = 0;
+const NEW_HEADER: u8 = 1;
+const COMMIT_FRAME: u8 = 2;
+const PLAIN_FRAME: u8 = 3;
+const PAGE_WITHOUT_HEADER: u8 = 4;
+const RELOCK: u8 = 5;
+const WAL_KINDS: u8 = 6;
+
+// The kinds of operations on a database with a rollback journal.
+const WRITE_DATABASE: u8 = 0;
+const TRUNCATE_DATABASE: u8 = 1;
+const WRITE_JOURNAL: u8 = 2;
+const TRUNCATE_JOURNAL: u8 = 3;
+const UNLINK_JOURNAL: u8 = 4;
+const JOURNAL_KINDS: u8 = 5;
 
 /// Returns the end of the last transaction that SQLite's recovery would consider committed.
 fn committed(wal: &[u8]) -> Option<WalTip> {
@@ -30,7 +47,8 @@ fn committed(wal: &[u8]) -> Option<WalTip> {
     Some(last)
 }
 
-/// Whether a frame still lacks its salts and checksum. Its writer may consider it committed, but recovery would not.
+/// Whether a frame still lacks its salts and checksum, as after SQLite has *spilled* its page cache into the WAL. Its
+/// writer may consider it committed, but recovery would not.
 fn is_spilled(wal: &[u8], frame: u32) -> bool {
     let at = frame_offset(512, frame) as usize;
     let head = wal.get(at..).and_then(<[u8]>::first_chunk).map(FrameHeader::parse);
@@ -57,7 +75,7 @@ struct Operations<'a>(&'a [u8]);
 /// One operation of the fuzzer. Each target gives the fields its own meaning.
 struct Operation<'a> {
     kind: u8,
-    /// A small argument, such as a page number.
+    /// The one free argument, from which an operation derives whatever it needs: a page number, a size, a salt or a fill byte.
     small: u8,
     offset: u64,
     data: &'a [u8],
@@ -84,11 +102,12 @@ pub fn wal(bytes: &[u8]) {
     let mut end: Option<WalTip> = None;
     let mut headers = 0;
     for Operation { kind, small, offset, data } in Operations(bytes).take(300) {
-        let (offset, data): (u64, Vec<u8>) = match kind % 6 {
-            // Arbitrary bytes. They leave the header alone, because changing it could make old frames valid again.
-            0 => (offset + HEADER_SIZE as u64, data.to_vec()),
-            // A new header, which restarts the WAL.
-            1 => {
+        let kind = kind % WAL_KINDS;
+        let (offset, data): (u64, Vec<u8>) = match kind {
+            // These leave the header alone, because changing it could make old frames valid again.
+            ARBITRARY_BYTES => (offset + HEADER_SIZE as u64, data.to_vec()),
+            // This restarts the WAL.
+            NEW_HEADER => {
                 // Salts are never reused.
                 headers += 1;
                 let [high, low] = u16::to_be_bytes(headers);
@@ -98,10 +117,9 @@ pub fn wal(bytes: &[u8]) {
                 end = Some(header.tip());
                 (0, header.encode().to_vec())
             }
-            // A commit frame (2), another frame (3), or only the page of a frame (4).
-            2..=4 => {
+            COMMIT_FRAME | PLAIN_FRAME | PAGE_WITHOUT_HEADER => {
                 let Some(tip) = end else { continue };
-                let commit = if kind % 6 == 2 { u32::from(small) } else { 0 };
+                let commit = if kind == COMMIT_FRAME { u32::from(small) } else { 0 };
                 let mut page = data.to_vec();
                 page.resize(512, small);
                 let Some((head, next)) = tip.append(u32::from(small) + 1, commit, &page) else {
@@ -109,13 +127,14 @@ pub fn wal(bytes: &[u8]) {
                 };
                 let at = HEADER_SIZE as u64 + u64::from(tip.frame) * frame_size(512);
                 let frame = [&head.encode()[..], &page].concat();
-                let part = if kind % 6 == 4 { FRAME_HEADER_SIZE } else { 0 };
+                // A page without its header lands where the header belongs, and leaves an invalid frame.
+                let part = if kind == PAGE_WITHOUT_HEADER { FRAME_HEADER_SIZE } else { 0 };
                 if part == 0 {
                     end = Some(next);
                 }
                 (at, frame.get(part..).unwrap_or_default().to_vec())
             }
-            // The write lock is released and taken again.
+            // `RELOCK`: the write lock is released and taken again.
             _ => {
                 let tip = committed(&file);
                 capture = WalCapture::begin(tip);
@@ -133,7 +152,9 @@ pub fn wal(bytes: &[u8]) {
         write(&mut after, offset, &data);
         let frames = committed(&after).map_or(0, |tip| tip.frame);
         match event {
+            // Readers would *see* a write that makes recovery find more committed frames.
             WalEvent::Pass => assert!(frames <= before, "a write that is seen was passed on"),
+            // The write only repeats or pads what was committed.
             WalEvent::Repeat => {}
             WalEvent::CommitPoint(transaction) => {
                 let seen = frames >= transaction.last_frame;
@@ -158,16 +179,17 @@ fn operation(kind: u8, small: u8, offset: u16, data: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the seeds for [`wal`].
+// RENAME wals -> wal_seeds
 pub fn wals() -> Vec<Vec<u8>> {
     vec![
         [
-            operation(1, 4, 0, &[]),
-            operation(3, 1, 0, b"one"),
-            operation(2, 2, 0, b"two"),
-            operation(5, 0, 0, &[]),
-            operation(4, 3, 0, b"spilled"),
-            operation(0, 0, 40, b"damage"),
-            operation(2, 2, 0, b"three"),
+            operation(NEW_HEADER, 4, 0, &[]),
+            operation(PLAIN_FRAME, 1, 0, b"one"),
+            operation(COMMIT_FRAME, 2, 0, b"two"),
+            operation(RELOCK, 0, 0, &[]),
+            operation(PAGE_WITHOUT_HEADER, 3, 0, b"spilled"),
+            operation(ARBITRARY_BYTES, 0, 40, b"damage"),
+            operation(COMMIT_FRAME, 2, 0, b"three"),
         ]
         .concat(),
     ]
@@ -182,11 +204,11 @@ pub fn journal(bytes: &[u8]) {
     let mut capture = JournalCapture::begin(shape, &[]);
     for Operation { kind, small, offset, data } in Operations(rest) {
         let far = offset << (small % 48);
-        let event = match kind % 5 {
-            0 => capture.db_write(far, data),
-            1 => capture.db_truncate(far),
-            2 => capture.journal_write(offset, data),
-            3 => capture.journal_truncate(offset),
+        let event = match kind % JOURNAL_KINDS {
+            WRITE_DATABASE => capture.db_write(far, data),
+            TRUNCATE_DATABASE => capture.db_truncate(far),
+            WRITE_JOURNAL => capture.journal_write(offset, data),
+            TRUNCATE_JOURNAL => capture.journal_truncate(offset),
             _ => capture.journal_unlink(),
         };
         if let JournalEvent::CommitPoint(commit) = event {
@@ -202,6 +224,7 @@ pub fn journal(bytes: &[u8]) {
 }
 
 /// Returns the seeds for [`journal`]: one transaction that removes its journal, and one that zeroes the header.
+// RENAME journals -> journal_seeds
 pub fn journals() -> Vec<Vec<u8>> {
     let header = crate::sqlite::JournalHeader {
         records: Some(1),
@@ -213,11 +236,15 @@ pub fn journals() -> Vec<Vec<u8>> {
     let head = header.encode();
     let all = [
         vec![1, 2],
-        operation(2, 0, 0, &head),
-        operation(0, 0, 600, b"a page"),
-        operation(1, 0, 512, &[]),
-        operation(4, 0, 0, &[]),
+        operation(WRITE_JOURNAL, 0, 0, &head),
+        operation(WRITE_DATABASE, 0, 600, b"a page"),
+        operation(TRUNCATE_DATABASE, 0, 512, &[]),
+        operation(UNLINK_JOURNAL, 0, 0, &[]),
     ];
-    let zeroed = [vec![0, 0], operation(2, 0, 0, &head), operation(2, 0, 0, &[0; 28])];
+    let zeroed = [
+        vec![0, 0],
+        operation(WRITE_JOURNAL, 0, 0, &head),
+        operation(WRITE_JOURNAL, 0, 0, &[0; 28]),
+    ];
     vec![all.concat(), zeroed.concat()]
 }

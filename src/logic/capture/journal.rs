@@ -46,6 +46,7 @@ pub enum Refusal {
     )]
     SecondTransaction,
     #[error("the write ends beyond the maximum size of a database")]
+    // RENAME TooFar -> BeyondMaxSize
     TooFar,
 }
 
@@ -255,9 +256,12 @@ impl JournalCapture {
             dirty.extend(first..=last);
         }
         // A new page size renumbers the pages, so all of them count as new.
-        let is_resized = self.shape.page_size.is_some_and(|old_size| old_size != page_size);
-        let truncated_from =
-            if is_resized { Some(1) } else { self.truncated_to.and_then(|len| page_of(len).ok()) };
+        let has_new_page_size = self.shape.page_size.is_some_and(|old_size| old_size != page_size);
+        let truncated_from = if has_new_page_size {
+            Some(1)
+        } else {
+            self.truncated_to.and_then(|len| page_of(len).ok())
+        };
         JournalEvent::CommitPoint(JournalCommit {
             page_size,
             dirty,

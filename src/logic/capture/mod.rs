@@ -19,6 +19,7 @@ pub mod fuzzing;
 mod journal;
 mod resumed;
 mod spilled;
+mod unverified;
 mod view;
 mod wal;
 

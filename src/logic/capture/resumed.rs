@@ -4,8 +4,9 @@
 use super::after_commit::CommitFrame;
 use super::error::CaptureError;
 use super::spilled::has_no_salts;
+use super::unverified::LastFrameHeader;
 use super::view::{ReadAt, View};
-use super::wal::{LastFrameHeader, Link, WalCapture, read_frame_header};
+use super::wal::{Link, WalCapture, read_frame_header};
 use crate::sqlite::wal::{FrameHeader, HEADER_SIZE, WalHeader};
 use crate::sqlite::{Salts, WalTip};
 
@@ -22,7 +23,7 @@ impl WalCapture {
         old: Option<Salts>,
     ) -> Result<Self, CaptureError> {
         let mut capture = Self::begin(tip);
-        capture.last_frame_header = LastFrameHeader::Unknown;
+        capture.unverified.last_frame_header = LastFrameHeader::Unknown;
         let view = View::new(wal, 0, &[]).ok_or(CaptureError::TooFar { offset: 0 })?;
         if capture.committed_end.is_none() {
             // The writer may have restarted the WAL, with salts that only the WAL header has (`walFrames`, wal.c).
@@ -35,17 +36,17 @@ impl WalCapture {
         let Some(base) = capture.committed_end else { return Ok(capture) };
         let mut end = base;
         // Stop before a commit frame that was never acknowledged. The kernel repeats the write that completes it.
-        while let Some((header, next)) = capture.follow(&view, &end)?
+        while let Some((header, next)) = capture.next_verified_frame(&view, &end)?
             && header.commit == 0
         {
             capture.chain.push(Link { page: header.page, checksum: header.checksum });
             end = next;
         }
-        while let Some(header) = frame_header(&view, &base, capture.frames_begun + 1)?
+        while let Some(header) = frame_header(&view, &base, capture.unverified.frames_begun + 1)?
             && header.page != 0
             && (header.salts == base.salts || has_no_salts(&header))
         {
-            capture.frames_begun += 1;
+            capture.unverified.frames_begun += 1;
         }
         Ok(capture)
     }
@@ -61,7 +62,7 @@ impl WalCapture {
         first: u32,
     ) -> Result<Self, CaptureError> {
         let mut capture = Self::begin(Some(tip));
-        capture.last_frame_header = LastFrameHeader::Unknown;
+        capture.unverified.last_frame_header = LastFrameHeader::Unknown;
         let view = View::new(wal, 0, &[]).ok_or(CaptureError::TooFar { offset: 0 })?;
         if let Some(header) = frame_header(&view, &WalTip { frame: 0, ..tip }, tip.frame)? {
             let spilled_from = has_no_salts(&header).then_some(first);

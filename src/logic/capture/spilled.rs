@@ -16,7 +16,7 @@
 use super::after_commit::CommitFrame;
 use super::error::CaptureError;
 use super::view::View;
-use super::wal::{WalCapture, WalTransaction, read_frame_header};
+use super::wal::{FoundCommit, WalCapture, read_frame_header};
 use crate::sqlite::Salts;
 use crate::sqlite::wal::{FrameHeader, HEADER_SIZE, WalTip, frame_offset, frame_size};
 
@@ -31,27 +31,28 @@ impl WalCapture {
         &mut self,
         view: &View,
         base: WalTip,
-    ) -> Result<Option<WalTransaction>, CaptureError> {
+    ) -> Result<Option<FoundCommit>, CaptureError> {
         let page_size = base.page_size;
-        while let Some(next) = base.frame.checked_add(self.frames_begun + 1)
+        while let Some(next) = base.frame.checked_add(self.unverified.frames_begun + 1)
             && (view.start()..view.end()).contains(&frame_offset(page_size, next))
         {
-            self.frames_begun += 1;
+            self.unverified.frames_begun += 1;
         }
         let frames_before = |at: u64| at.saturating_sub(HEADER_SIZE as u64) / frame_size(page_size);
         for number in frames_before(view.start()) + 1..=frames_before(view.end()) {
             let Ok(number) = u32::try_from(number) else { return Ok(None) };
             if number <= base.frame
-                || (number - base.frame > self.frames_begun && !self.is_exclusive_writer)
+                || (number - base.frame > self.unverified.frames_begun
+                    && !self.unverified.is_exclusive_writer)
             {
                 continue;
             }
-            if !self.completes(view, page_size, number) {
+            if !self.unverified.completes(view, page_size, number) {
                 continue;
             }
             let Some(header) = read_frame_header(view, page_size, number)? else { continue };
-            let counts =
-                has_no_salts(&header) || (self.is_exclusive_writer && header.salts == base.salts);
+            let counts = has_no_salts(&header)
+                || (self.unverified.is_exclusive_writer && header.salts == base.salts);
             if header.commit == 0 || header.page == 0 || !counts {
                 continue;
             }

@@ -6,8 +6,8 @@
 //! write that the daemon withholds until the cluster has committed the transaction.
 //!
 //! Each frame's checksum continues that of the frame before, so the valid frames form a *chain*. A [`WalTip`] is a
-//! place in it: a frame's number, with the salts and the checksum that the next frame has to continue. The writes of an
-//! ordinary transaction are:
+//! place in it: a frame's number, with the salts and the checksum that the next frame has to continue. The open
+//! transaction reaches from `base`, the last committed frame before it, to `chain_end`. Its writes are:
 //!
 //! 1. The WAL's header, if SQLite restarts the WAL (`on_wal_header_write`).
 //! 2. The frames, each of which extends the chain (`on_frame_write`). A write into the chain, as after a rollback to a
@@ -17,10 +17,8 @@
 //!    a frame's header first, but its page first since 3.55 (`walWriteOneFrame`, wal.c).
 //! 4. Perhaps *padding*: copies of the commit frame up to the end of a sector ([`super::after_commit`]).
 //!
-//! There are two cases without usable checksums, whose commit point [`super::spilled`] finds. A transaction that has
-//! outgrown SQLite's cache *spills* pages into the WAL, and may then write frames whose salts and checksum are zero,
-//! and fill them in after the commit frame. And a writer with `locking_mode=EXCLUSIVE` has the checksum only in its own
-//! memory.
+//! Sometimes the checksums are of no use: after a transaction has *spilled* pages from SQLite's cache into the WAL, and
+//! with `locking_mode=EXCLUSIVE`. [`super::spilled`] finds the commit point then.
 //!
 //! Each frame of the chain is checked once, and remembered in 12 bytes without its page. A [`View`] reads the WAL as it
 //! would be after the write in question, whose bytes are `view.start()..view.end()`.
@@ -29,6 +27,7 @@ use std::io;
 
 use super::after_commit::CommitFrame;
 use super::error::CaptureError;
+use super::unverified::UnverifiedFrames;
 use super::view::{ReadAt, View};
 use crate::sqlite::wal::{
     Checksum, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, WalHeader, WalTip, frame_offset,
@@ -54,11 +53,13 @@ pub struct WalTransaction {
     /// The page size in bytes.
     pub page_size: u32,
     /// The size of the database after the transaction, in pages.
+    // RENAME pages -> database_pages
     pub pages: u32,
     pub first_frame: u32,
     pub last_frame: u32,
     /// The pairs of each changed page and the last frame that holds it, in ascending order of pages. Pages beyond the
     /// new size and the lock page are left out.
+    // RENAME latest -> latest_frames
     pub latest: Vec<(u32, u32)>,
     /// The end of the WAL after the transaction.
     pub tip: WalTip,
@@ -71,37 +72,30 @@ pub(super) struct Link {
     pub checksum: Checksum,
 }
 
-/// Which frame's header was written last.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LastFrameHeader {
-    NoneYet,
-    Frame(u32),
-    /// The daemon has restarted during the transaction.
-    Unknown,
+/// A transaction whose commit point has just been found, with the frame that completes it.
+pub(super) struct FoundCommit {
+    transaction: WalTransaction,
+    commit_frame: CommitFrame,
 }
 
 /// Follows the writes to the WAL during one hold of the write lock.
 #[derive(Debug)]
 pub struct WalCapture {
-    /// The last committed frame, or frame 0 of a WAL that was restarted in this hold. The commit point moves it to the
-    /// end of this hold's transaction. It is `None` while the WAL has no valid header.
+    /// The last committed frame, or frame 0 of a WAL that was restarted in this hold. It is the `base` of the open
+    /// transaction, until the commit point moves it past that transaction and its padding. It is `None` while the WAL has
+    /// no valid header.
     pub(super) committed_end: Option<WalTip>,
     /// The valid frames that follow `committed_end`.
     pub(super) chain: Vec<Link>,
     /// The commit frame of this hold's transaction. It is `None` until the commit point.
     pub(super) commit_frame: Option<CommitFrame>,
-    /// How many frames after `committed_end` the writer has begun to write, without a gap. Only [`super::spilled`] counts
-    /// and reads them, to tell this transaction's frames from older ones.
-    pub(super) frames_begun: u32,
-    /// [`Self::completes`] needs this for frames without a checksum.
-    pub(super) last_frame_header: LastFrameHeader,
-    /// Whether the writer uses `locking_mode=EXCLUSIVE` ([`Self::set_exclusive_writer`]).
-    pub(super) is_exclusive_writer: bool,
+    /// What [`super::spilled`] needs to find a commit point without checksums.
+    pub(super) unverified: UnverifiedFrames,
     /// The end of the furthest write since the WAL's header was last changed.
     written_to: u64,
     /// The page size that the WAL had when the capture began.
     page_size: Option<u32>,
-    /// The page of the frame that [`Self::read_next_frame`] has read last.
+    /// The page of the frame that [`Self::next_unverified_frame`] has read last.
     pub(super) page_buffer: Vec<u8>,
 }
 
@@ -115,29 +109,32 @@ impl WalCapture {
             committed_end: tip.filter(|tip| tip.frame != 0),
             chain: Vec::new(),
             commit_frame: None,
-            frames_begun: 0,
-            last_frame_header: LastFrameHeader::NoneYet,
-            is_exclusive_writer: false,
+            unverified: UnverifiedFrames::default(),
             written_to: 0,
             page_buffer: Vec::new(),
         }
     }
 
-    /// Begins the capture of the same writer's next transaction, which may already have written a part of its first
-    /// frame. [`Self::set_exclusive_writer`] is not carried over, because the caller repeats it before each write.
+    /// Begins a further capture within the same hold, for a writer with `locking_mode=EXCLUSIVE`, which does not unlock
+    /// between transactions. [`Self::set_exclusive_writer`] is not carried over: the caller repeats it before each write.
     #[must_use]
+    // RENAME next -> for_next_transaction
     pub fn next(&self) -> Self {
-        Self { last_frame_header: self.last_frame_header, ..Self::begin(self.committed_end) }
+        Self {
+            unverified: self.unverified.for_next_transaction(),
+            ..Self::begin(self.committed_end)
+        }
     }
 
     /// Declares that the writer has exclusive use of the database. No lock announces its transactions, and only its own
     /// memory has the checksum that they continue. So every commit frame that it completes counts, whatever its
     /// checksum is.
     pub fn set_exclusive_writer(&mut self) {
-        self.is_exclusive_writer = true;
+        self.unverified.is_exclusive_writer = true;
     }
 
     /// Returns the end of the committed frames and their padding, or `None` if the WAL has no valid header yet.
+    // RENAME tip -> committed_end
     pub fn tip(&self) -> Option<WalTip> {
         self.committed_end
     }
@@ -147,8 +144,8 @@ impl WalCapture {
     pub fn has_missed_commit(&self, live: Option<WalTip>) -> bool {
         let Some(live) = live else { return false };
         // Other salts mean that the WAL was restarted, so none of its frames are known.
-        let known = self.committed_end.filter(|base| base.salts == live.salts);
-        live.frame > known.map_or(0, |base| base.frame)
+        let known = self.committed_end.filter(|end| end.salts == live.salts);
+        live.frame > known.map_or(0, |end| end.frame)
     }
 
     /// Whether the writer has written a commit frame, although no write was recognised as a commit point. Call this
@@ -186,10 +183,8 @@ impl WalCapture {
         let view = View::new(wal, offset, data).ok_or(CaptureError::TooFar { offset })?;
         let event = self.classify(&view)?;
         self.written_to = self.written_to.max(view.end());
-        if let Some(frame) =
-            self.committed_end.and_then(|base| last_header_in(&view, base.page_size))
-        {
-            self.last_frame_header = LastFrameHeader::Frame(frame);
+        if let Some(WalTip { page_size, .. }) = self.committed_end {
+            self.unverified.note_write(&view, page_size);
         }
         Ok(event)
     }
@@ -206,17 +201,17 @@ impl WalCapture {
         }
 
         // The write reaches into the frames. Check that their positions can be computed.
-        let base = self.committed_end.ok_or(CaptureError::NoHeader)?;
-        if !is_page_size(base.page_size) {
-            return Err(CaptureError::UnknownPageSize(base.page_size));
+        let committed_end = self.committed_end.ok_or(CaptureError::NoHeader)?;
+        if !is_page_size(committed_end.page_size) {
+            return Err(CaptureError::UnknownPageSize(committed_end.page_size));
         }
-        if view.start() >= frame_offset(base.page_size, u32::MAX) {
+        if view.start() >= frame_offset(committed_end.page_size, u32::MAX) {
             return Err(CaptureError::TooFar { offset });
         }
 
         match self.commit_frame {
-            None => self.on_write_before_commit(view, base),
-            Some(commit_frame) => self.on_write_after_commit(view, base, commit_frame),
+            None => self.on_write_before_commit(view, committed_end),
+            Some(commit_frame) => self.on_write_after_commit(view, committed_end, commit_frame),
         }
     }
 
@@ -227,15 +222,15 @@ impl WalCapture {
         view: &View,
         base: WalTip,
     ) -> Result<WalEvent, CaptureError> {
-        let mut transaction = self.on_frame_write(view, base)?;
-        if transaction.is_none() {
-            transaction = self.spilled_commit(view, base)?;
+        let mut found = self.on_frame_write(view, base)?;
+        if found.is_none() {
+            found = self.spilled_commit(view, base)?;
         }
-        let Some(transaction) = transaction else { return Ok(WalEvent::Pass) };
+        let Some(FoundCommit { transaction, commit_frame }) = found else {
+            return Ok(WalEvent::Pass);
+        };
         // The write has committed, and may go on with padding. If a second transaction follows, all of it is refused.
-        if let Some(commit_frame) = self.commit_frame {
-            self.on_padding_write(view, transaction.tip, commit_frame)?;
-        }
+        self.on_padding_write(view, transaction.tip, commit_frame)?;
         Ok(WalEvent::CommitPoint(transaction))
     }
 
@@ -246,7 +241,7 @@ impl WalCapture {
         let is_complete = view.fill(0, &mut bytes)?;
         // An incomplete header is parsed as an empty one, which is an error.
         let header = WalHeader::parse(if is_complete { &bytes } else { &[] });
-        let known_salts = self.committed_end.map(|base| base.salts);
+        let known_salts = self.committed_end.map(|end| end.salts);
         if changed_at.is_none() && header.is_ok_and(|header| Some(header.salts) == known_salts) {
             return Ok(());
         }
@@ -255,9 +250,8 @@ impl WalCapture {
         }
         // The WAL is restarted, so all that is known about its frames is void.
         self.committed_end = None;
-        self.frames_begun = 0;
+        self.unverified.note_wal_restart();
         self.written_to = 0;
-        self.last_frame_header = LastFrameHeader::NoneYet;
         self.chain.clear();
         match header {
             Ok(header) => {
@@ -291,39 +285,42 @@ impl WalCapture {
         &mut self,
         view: &View,
         base: WalTip,
-    ) -> Result<Option<WalTransaction>, CaptureError> {
-        if let Some(offset) = first_frame_change(view, end_of(&base))? {
+    ) -> Result<Option<FoundCommit>, CaptureError> {
+        // A committed frame must not change.
+        if let Some(offset) = first_changed_byte_before(view, end_of(&base))? {
             return Err(CaptureError::Committed { offset });
         }
-        let mut tip = self.end_of_chain(base);
-        if let Some(changed_at) = first_frame_change(view, end_of(&tip))? {
+        // A frame of the open transaction may change, which invalidates it and all later ones.
+        let mut chain_end = self.end_of_chain(base);
+        if let Some(changed_at) = first_changed_byte_before(view, end_of(&chain_end))? {
             let intact_frames = (changed_at - end_of(&base)) / frame_size(base.page_size);
             self.chain.truncate(intact_frames as usize);
-            tip = self.end_of_chain(base);
+            chain_end = self.end_of_chain(base);
         }
-        if !touches_next(view, &tip) {
+        if !touches_next(view, &chain_end) {
             return Ok(None);
         }
-        while let Some((header, next)) = self.follow(view, &tip)? {
-            tip = next;
+        while let Some((header, next)) = self.next_verified_frame(view, &chain_end)? {
+            chain_end = next;
             // `commit` is the size of the database in a commit frame, and 0 in any other.
             if header.commit != 0 {
                 let chain = std::mem::take(&mut self.chain);
-                let pages = chain.iter().map(|link| link.page).chain([header.page]);
-                return Ok(Some(self.record_commit(base, tip, CommitFrame::new(header), pages)));
+                let page_numbers = chain.iter().map(|link| link.page).chain([header.page]);
+                let commit_frame = CommitFrame::new(header);
+                return Ok(Some(self.record_commit(base, chain_end, commit_frame, page_numbers)));
             }
             self.chain.push(Link { page: header.page, checksum: header.checksum });
         }
         Ok(None)
     }
 
-    /// Returns the header of the frame after `tip` and the new tip, if that frame is whole and continues the chain.
-    pub(super) fn follow(
+    /// Like [`Self::next_unverified_frame`], but only if the frame's checksum continues the chain.
+    pub(super) fn next_verified_frame(
         &mut self,
         view: &View,
         tip: &WalTip,
     ) -> Result<Option<(FrameHeader, WalTip)>, CaptureError> {
-        let Some((header, _)) = self.read_next_frame(view, tip)? else { return Ok(None) };
+        let Some((header, _)) = self.next_unverified_frame(view, tip)? else { return Ok(None) };
         let mut next = tip.follow(&header, &self.page_buffer);
         // If the previous transaction spilled, SQLite has rewritten its checksums after the commit point
         // (`walRewriteChecksums`, wal.c), and `tip` may have an outdated one. So for the first frame of a transaction,
@@ -340,23 +337,9 @@ impl WalCapture {
         Ok(next.map(|next| (header, next)))
     }
 
-    /// Whether the write completes this frame, judged without its checksum: the write reaches the end of the frame's
-    /// page, and the frame's header is part of this write or was the last one written. Without the second condition, a
-    /// page that is written before its header would be paired with the header of an older frame.
-    pub(super) fn completes(&self, view: &View, page_size: u32, frame: u32) -> bool {
-        let frame_start = frame_offset(page_size, frame);
-        let is_last_header = match self.last_frame_header {
-            LastFrameHeader::NoneYet => frame == 0,
-            LastFrameHeader::Frame(last) => last == frame,
-            LastFrameHeader::Unknown => true,
-        };
-        let has_header = view.start() < frame_start + FRAME_HEADER_SIZE as u64 || is_last_header;
-        has_header && view.end() >= frame_start + frame_size(page_size)
-    }
-
     /// Reads the frame after `tip`, if it is whole and has the WAL's salts, without verifying its checksum. Returns its
     /// header and the new tip, and leaves its page in `page_buffer`.
-    pub(super) fn read_next_frame(
+    pub(super) fn next_unverified_frame(
         &mut self,
         view: &View,
         tip: &WalTip,
@@ -379,33 +362,34 @@ impl WalCapture {
         Ok(Some((header, WalTip { frame: number, checksum: header.checksum, ..*tip })))
     }
 
-    /// Records that the frames after `base` up to `tip` are a transaction, and describes it. `pages` has the page
-    /// number of each of those frames.
+    /// Records that the frames after `base` up to `chain_end` are a transaction, and describes it. `page_numbers` has the
+    /// page of each of those frames.
     pub(super) fn record_commit(
         &mut self,
         base: WalTip,
-        tip: WalTip,
-        frame: CommitFrame,
-        pages: impl Iterator<Item = u32>,
-    ) -> WalTransaction {
-        let header = frame.header;
-        let mut latest: Vec<(u32, u32)> = pages
-            .zip(base.frame.saturating_add(1)..=tip.frame)
-            .filter(|(page, _)| *page <= header.commit && *page != lock_page(tip.page_size))
+        chain_end: WalTip,
+        commit_frame: CommitFrame,
+        page_numbers: impl Iterator<Item = u32>,
+    ) -> FoundCommit {
+        let size_in_pages = commit_frame.header.commit;
+        let mut last_frame_by_page: Vec<(u32, u32)> = page_numbers
+            .zip(base.frame.saturating_add(1)..=chain_end.frame)
+            .filter(|(page, _)| *page <= size_in_pages && *page != lock_page(chain_end.page_size))
             .collect();
         // Sorting puts the last frame of each page first, which is the one that `dedup` keeps.
-        latest.sort_unstable_by_key(|(page, frame)| (*page, std::cmp::Reverse(*frame)));
-        latest.dedup_by_key(|(page, _)| *page);
-        self.committed_end = Some(tip);
-        self.commit_frame = Some(frame);
-        WalTransaction {
-            page_size: tip.page_size,
-            pages: header.commit,
+        last_frame_by_page.sort_unstable_by_key(|(page, frame)| (*page, std::cmp::Reverse(*frame)));
+        last_frame_by_page.dedup_by_key(|(page, _)| *page);
+        self.committed_end = Some(chain_end);
+        self.commit_frame = Some(commit_frame);
+        let transaction = WalTransaction {
+            page_size: chain_end.page_size,
+            pages: size_in_pages,
             first_frame: base.frame.saturating_add(1),
-            last_frame: tip.frame,
-            latest,
-            tip,
-        }
+            last_frame: chain_end.frame,
+            latest: last_frame_by_page,
+            tip: chain_end,
+        };
+        FoundCommit { transaction, commit_frame }
     }
 }
 
@@ -413,14 +397,6 @@ impl WalCapture {
 pub(super) fn touches_next(view: &View, tip: &WalTip) -> bool {
     let next = end_of(tip);
     view.start() < next + frame_size(tip.page_size) && next < view.end()
-}
-
-/// Returns the last frame that the write touches, if it touches that frame's header.
-fn last_header_in(view: &View, page_size: u32) -> Option<u32> {
-    let last_byte = view.end() - 1;
-    let frames_before = last_byte.checked_sub(HEADER_SIZE as u64)? / frame_size(page_size);
-    let frame = u32::try_from(frames_before + 1).ok()?;
-    (view.start() < frame_offset(page_size, frame) + FRAME_HEADER_SIZE as u64).then_some(frame)
 }
 
 /// Reads a frame's header as it will be after the write, or returns `None` if the WAL ends before it.
@@ -435,7 +411,7 @@ pub(super) fn read_frame_header(
 }
 
 /// Returns the offset of the first byte after the WAL's header and before `limit` that the write changes.
-pub(super) fn first_frame_change(view: &View, limit: u64) -> io::Result<Option<u64>> {
+pub(super) fn first_changed_byte_before(view: &View, limit: u64) -> io::Result<Option<u64>> {
     view.first_change(HEADER_SIZE as u64, limit)
 }
 

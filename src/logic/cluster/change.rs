@@ -40,6 +40,7 @@ pub enum Change {
     },
     /// Admits a node, and uses up its token.
     Admit {
+        /// The token's id.
         token: String,
         /// The SHA-256 of the public key that the node has presented.
         key_sha256: [u8; 32],

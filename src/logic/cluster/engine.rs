@@ -1,8 +1,8 @@
 //! Decides which *engine* replicates a cluster's databases: the built-in one, or LiteFS as a child process.
 //!
 //! Each node is configured with an engine, but the whole cluster must use one. The Raft log's state machine asks
-//! [`State::refuses`] before it accepts an entry of either. The built-in engine leaves databases in the state, and
-//! LiteFS leaves the [`Lease`] that names its primary, so the state shows which has been used.
+//! [`State::refuses_entries_of`] before it accepts an entry of either. The built-in engine leaves databases in the state,
+//! and LiteFS leaves the [`Lease`] that names its primary, so the state shows which has been used.
 //!
 //! # Rules
 //!

@@ -17,14 +17,10 @@
 //!
 //! # Rules
 //!
-//! - **A transaction is known by its id.** The id is its node, that node's boot number, and a sequence number. A
-//!   database is identified by its incarnation, and verdicts are stored by id. Without this, two nodes that run the
-//!   same `UPDATE n = n + 1` on the same position produce the same bytes, both report success, and `n` grows only once.
-//!   A machine that was restored from a disk image can repeat a boot number, so each sequence begins at random, and a
-//!   node continues above any id of its own that it finds in the log ([`State::last_transaction_of`]).
-//! - **A copied database is deleted only as it was copied.** The mount renames a database by copying it and deleting
-//!   the old one, and only if no other process has it open. It overwrites one only if nobody has it open. The state
-//!   then deletes it only at the position at which it was copied ([`Command::DeleteAt`]). Without this, a COMMIT is
+//! - **A transaction is known by its id,** and verdicts are stored by id. Without this, two nodes that run the same
+//!   `UPDATE n = n + 1` on the same position produce the same bytes, both report success, and `n` grows only once.
+//! - **A copied database is deleted only as it was copied.** The mount renames a database by copying it, and the state
+//!   deletes the original only at the position of that copy ([`Command::DeleteAt`]). Without this, a COMMIT is
 //!   answered, and the copy lacks it.
 //! - **Approvals follow each other.** An *approval* names the options, files and images with which the machines may
 //!   run an application. It is accepted only if its revision is one above the present one. Without this, two updates
@@ -65,10 +61,13 @@ pub struct DatabaseState {
 /// What an entry did to the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// The command took effect. A `Commit` is the database's newest transaction (its first, if `index` is the
-    /// incarnation's number), and a `Delete` has ended this incarnation. For records, `incarnation` is that of the
-    /// tree, and for a [`Command::Bundle`] of several transactions it is that of the last one.
-    Accepted { incarnation: Incarnation, index: u64 },
+    /// The command took effect as the entry `index`.
+    Accepted {
+        /// That of the database which the command has changed or deleted, or of the last one if there are several. A
+        /// command without a database concerns the tree.
+        incarnation: Incarnation,
+        index: u64,
+    },
     /// No database changed, and this transaction will never change one.
     ///
     /// [`Refusal::Forgotten`] is an exception. It says only that *this* entry did nothing, because the effect of an
@@ -251,11 +250,12 @@ impl State {
         self.applied = entry;
         match change {
             Change::Engine(engine) => self.record_engine(*engine),
+            // Only a cluster that replicates with LiteFS has a lease.
             Change::Lease(_) if self.refuses_entries_of(EngineKind::Litefs) => {
                 Err(ChangeRefusal::OtherEngine)
             }
             Change::Lease(change) => self.lease.change(change),
-            Change::SetPageSize(resize) => self.resize(resize),
+            Change::SetPageSize(change) => self.set_page_size(change),
             Change::Application(change) => self.change_application(entry.index, change),
             Change::SetWitness(witness) => {
                 self.witness.clone_from(witness);
@@ -319,13 +319,13 @@ impl State {
     }
 
     /// Sets the page size that a database's next transaction must have.
-    fn resize(&mut self, resize: &Resize) -> Result<(), ChangeRefusal> {
+    fn set_page_size(&mut self, change: &Resize) -> Result<(), ChangeRefusal> {
         let database =
-            self.databases.get_mut(&resize.database).ok_or(ChangeRefusal::DatabaseChanged)?;
-        if database.incarnation != resize.incarnation || database.position != resize.base {
+            self.databases.get_mut(&change.database).ok_or(ChangeRefusal::DatabaseChanged)?;
+        if database.incarnation != change.incarnation || database.position != change.base {
             return Err(ChangeRefusal::DatabaseChanged);
         }
-        database.page_size = resize.page_size;
+        database.page_size = change.page_size;
         Ok(())
     }
 
@@ -338,6 +338,10 @@ impl State {
     ///
     /// A repeated transaction id gets the same verdict, and an id whose verdict is forgotten is refused. So nothing is
     /// ever applied twice.
+    ///
+    /// An id is its node, that node's boot number, and a sequence number. A machine that was restored from a disk image can
+    /// repeat a boot number, so each sequence begins at random, and a node continues above any id of its own that it finds
+    /// in the log ([`Self::last_transaction_of`]).
     pub fn apply_command(&mut self, entry: EntryId, command: &Command) -> Effect {
         self.applied = entry;
         let id = command.id();
@@ -372,6 +376,7 @@ impl State {
             return Err(Refusal::Engine);
         }
         let id = command.id();
+        // A transaction names no epoch. Its id shows whether it was made before its node's present grant.
         let lacks_grant =
             |name: &DatabaseName| !self.applications.admits(id, name.as_str().as_bytes());
         let is_from_ended_epoch =

@@ -9,8 +9,8 @@
 //! next transaction needs no request. The leader *recalls* it when another node wants it. Nodes are served in the order
 //! of their requests, and the leader's own node gets no priority.
 //!
-//! An application outlives its node's daemon, so the node keeps its locks while that restarts. [`restart`] has the
-//! methods for this.
+//! An application outlives its node's daemon, so the node keeps its locks while that restarts. [`restart`] sets the
+//! deadlines for this, and may enter a restarting node as the holder on a guess, with an unknown ticket.
 //!
 //! # What the nodes do
 //! - Every request has a [`Ticket`] that is higher than all earlier ones of its node. A node uses a grant only if it is
@@ -141,18 +141,18 @@ impl Lock {
         self.queue.retain(|waiter| !(waiter.node == node && matches(waiter.ticket)));
     }
 
-    /// Frees the lock if its holder's daemon has not restarted in time. If the table [is open](WriteLocks::is_open),
+    /// Frees the lock if its holder's daemon has not restarted in time. If the table [may grant](WriteLocks::may_grant),
     /// this then adds the grant and the recall that are due to `actions`.
     fn advance(
         &mut self,
         now: Duration,
-        is_open: bool,
+        may_grant: bool,
         database: &DatabaseName,
         actions: &mut Vec<Action>,
     ) {
         self.holder
             .take_if(|holder| holder.restart_deadline.is_some_and(|deadline| deadline <= now));
-        if is_open {
+        if may_grant {
             self.grant_if_free(now, database, actions);
             self.recall_if_due(now, database, actions);
         }
@@ -248,7 +248,7 @@ impl WriteLocks {
 
     /// Whether anything may be granted yet. Before that, a node could hold a lock of an earlier leader.
     #[must_use]
-    pub fn is_open(&self) -> bool {
+    pub fn may_grant(&self) -> bool {
         self.first_entry_applied && self.unreported.is_empty()
     }
 
@@ -274,8 +274,9 @@ impl WriteLocks {
     /// Handles a node's report of the locks that it holds, each with its ticket. Every node reports to a new leader,
     /// and repeats the report if it is not sure that it was answered.
     ///
-    /// The first node that reports a lock gets it. Once the reporting period is over, reports no longer win locks.
-    /// Within it, a delayed repetition can win back a lock that its node has released. The next recall corrects that.
+    /// The first node that reports a lock gets it. Once the reporting period is over, reports no longer win locks. Within
+    /// it, a node may release a lock and then get it back through a delayed copy of its report. It does not know of that,
+    /// and so releases the lock again at the next recall.
     pub fn handle_report(
         &mut self,
         now: Duration,
@@ -286,13 +287,15 @@ impl WriteLocks {
         let mut lost = Vec::new();
         for (database, ticket) in reported {
             let lock = self.locks.entry(database.clone()).or_default();
-            // Drop a delayed request that is older than the reported ticket. A newer request means that the node has
-            // given up the lock that it reports here.
-            lock.queue.retain(|waiter| waiter.node != node || waiter.ticket > *ticket);
+            // Drop a delayed request of this node that is not newer than the reported ticket.
+            let is_stale = |waiter: &Waiter| waiter.node == node && waiter.ticket <= *ticket;
+            lock.queue.retain(|waiter| !is_stale(waiter));
+            // A newer request means that the node has given up the lock that it reports here.
             let has_newer_request = lock.queue.iter().any(|waiter| waiter.node == node);
             if lock.is_held_by(node, *ticket) {
                 continue;
             }
+            // A report also wins against a holder that was only guessed.
             if is_reporting_period && !has_newer_request && lock.is_free_or_unknown() {
                 lock.holder = Some(Holder::new(node, *ticket, now));
             } else {
@@ -312,7 +315,7 @@ impl WriteLocks {
         node: NodeId,
         ticket: Ticket,
     ) -> Vec<Action> {
-        let is_open = self.is_open();
+        let may_grant = self.may_grant();
         let lock = self.locks.entry(database.clone()).or_default();
         if let Some(holder) = lock.holder.filter(|holder| holder.node == node) {
             // A delayed request must not take away the lock that a newer one has won.
@@ -321,7 +324,7 @@ impl WriteLocks {
             }
             if ticket == holder.ticket {
                 let grant = Action::Grant { database: database.clone(), node, ticket };
-                return if is_open { vec![grant] } else { Vec::new() };
+                return if may_grant { vec![grant] } else { Vec::new() };
             }
             // A newer ticket gives up the lock, and the node queues again.
             lock.holder = None;
@@ -425,9 +428,9 @@ impl WriteLocks {
     /// unused.
     fn advance(&mut self, now: Duration, database: &DatabaseName) -> Vec<Action> {
         let mut actions = Vec::new();
-        let is_open = self.is_open();
+        let may_grant = self.may_grant();
         if let Some(lock) = self.locks.get_mut(database) {
-            lock.advance(now, is_open, database, &mut actions);
+            lock.advance(now, may_grant, database, &mut actions);
             if !lock.is_in_use() {
                 self.locks.remove(database);
             }
@@ -438,9 +441,9 @@ impl WriteLocks {
     /// Does what [`Self::advance`] does for all databases.
     fn advance_all(&mut self, now: Duration) -> Vec<Action> {
         let mut actions = Vec::new();
-        let is_open = self.is_open();
+        let may_grant = self.may_grant();
         self.locks.retain(|database, lock| {
-            lock.advance(now, is_open, database, &mut actions);
+            lock.advance(now, may_grant, database, &mut actions);
             lock.is_in_use()
         });
         actions

@@ -11,9 +11,9 @@
 //! 3. The caller writes the pages into the files.
 //! 4. `on_applied` releases the locks, and `after_release` resumes the applications' requests that waited for them.
 //!
-//! At startup, the same steps *replay* the log into the files. A snapshot, or maintenance of the files by the caller,
-//! skips the queue, and begins with `lock_for_snapshot` or `begin_maintenance`. In all cases, `applying` is set until the
-//! end, so the daemon makes one change at a time.
+//! At startup, the same steps *replay* the log into the files, up to the entry `until` once the node has fixed that. A
+//! snapshot, or maintenance of the files by the caller, skips the queue, and begins with `lock_for_snapshot` or
+//! `begin_maintenance`. `applying` is set during each single change, so the daemon makes one at a time.
 //!
 //! The gate's `hold` is the open write transaction of a local application. The *cluster lock* is the leader's permission
 //! for this node to write. An *incarnation* is one life of a database name, from its creation to its deletion.
@@ -51,7 +51,7 @@ impl Gate {
         {
             self.release_cluster_lock(step);
         }
-        // The last writer is now another node, so this one does not switch the database to WAL mode.
+        // A new database is switched to WAL mode by the node that wrote last, which is now another one.
         self.must_switch_to_wal = false;
         // A local transaction that is open was begun on the state before this entry, and has to fail.
         self.doom_if_writing(step);
@@ -72,7 +72,7 @@ impl Gate {
         if !self.try_lock_files(mode, self.next_changes_page_size(page_size)) {
             return None;
         }
-        // The entries after the end of the replay wait until `serve` has been called.
+        // The entries after the end of the replay wait until `serve` has been called, and need no locks until then.
         let replay_has_ended =
             matches!(self.stage, LifeStage::Replaying { until: Some(_) }) && self.is_replayed();
         if replay_has_ended {
@@ -97,7 +97,8 @@ impl Gate {
             && self.tail == Tail::Empty
             && match mode {
                 Mode::Wal if changes_page_size => self.locks.lock_out_wal_readers(),
-                mode => self.locks.lock_to_apply(mode == Mode::Wal),
+                Mode::Wal => self.locks.lock_wal_to_apply(),
+                Mode::Empty | Mode::New | Mode::Rollback => self.locks.lock_database_to_apply(),
             }
     }
 
@@ -184,7 +185,8 @@ impl Gate {
         is_free
     }
 
-    /// Releases the locks for applying a transaction, although that work is not done.
+    /// Releases the locks for applying a transaction that cannot be finished, as in a deleted database. Unlike
+    /// [`Self::finish_applying`], it resumes nobody.
     pub fn stop_applying(&mut self) {
         self.applying = None;
         self.locks.unlock_applier();

@@ -6,22 +6,24 @@
 //! [`crate::cluster::WriteLocks`].
 //!
 //! 1. The node asks with a new [`Ticket`], which all messages about this request carry (`request_cluster_lock`).
-//! 2. The leader answers "not yet" (`on_not_granted`), or grants the lock (`on_granted`).
+//! 2. The leader answers "not yet" (`on_not_granted`), or grants the lock (`on_granted`). The grant names the database's
+//!    last log entry, which the node applies before anybody writes.
 //! 3. The lock stays on the node between transactions, so a node that keeps writing asks only once.
 //! 4. The leader *recalls* the lock when another node wants it (`on_recalled`).
 //! 5. The node gives it back as soon as no transaction needs it (`release_if_recalled`), even if local programs wait.
 //!    It puts that off only while the lock is *reserved* ([`Held::reserved_until`]).
 //!
-//! A [`Step`] has the node's present conditions, such as the time and the Raft term, and collects the effects.
+//! A [`Step`] has the node's present conditions, such as the time and the Raft term, and collects the effects. Of the
+//! gate's fields, `awaiting_cluster_lock` is the local program's request that waits for this lock, and `hold` is its
+//! transaction once it writes. `tail` has the commits that the log has not decided yet.
 //!
 //! # Rules
 //!
 //! - **A lock is used before it moves on.** `on_granted` reserves it for [`RESERVATION`] (250 ms). Otherwise it would
 //!   move on while SQLite sleeps between two retries, two busy nodes would take it from each other, and neither would
 //!   write. Each commit then sets a new, much shorter reservation ([`super::turn`]).
-//! - **A slow node can finish a change of files.** The directory tree is stored in an internal database, whose writer
-//!   calls [`Gate::reserve`] to get up to 2 s for its transaction, or for catching up if it has lost the lock once
-//!   because it was behind. Otherwise a slow node would commit nothing for as long as another one changes files.
+//! - **A slow node can finish a change of files.** The daemon extends the reservation for its own transactions
+//!   ([`Gate::reserve`]). Otherwise a slow node would commit nothing for as long as another one changes files.
 
 use std::time::Duration;
 
@@ -131,6 +133,7 @@ impl Gate {
         let reserved_until = step.conditions.now + RESERVATION;
         self.cluster_lock =
             ClusterLock::Held(Held { ticket, term, index, reserved_until, recalled });
+        // This starts the node's *turn*, within which each commit can renew the reservation.
         self.turn.begin(step.conditions.now, step.conditions.turn_length);
         // The waiting application gets its write lock now, unless this node has not applied the entry `index` yet.
         self.try_answer_writer(step);

@@ -13,7 +13,7 @@
 //! 2. If it asks again soon, SQLite's busy handler is at work, and all is well. If it falls silent or closes the
 //!    database instead, its transaction has failed (`note_failure`).
 //! 3. After two failures in 20 minutes, readers are delayed for the next [`DELAY_MODE_DURATION`]: a request for a read
-//!    lock waits until the present writer (the gate's `hold`) has finished (`ask_to_read`). SQLite then finds that the
+//!    lock waits until the present writer (the gate's `hold`) has finished (`handle_read_request`). SQLite then finds that the
 //!    wal-index has changed, and takes a new snapshot (`walTryBeginRead`, wal.c), on which its write can succeed.
 
 use std::collections::BTreeMap;
@@ -117,7 +117,12 @@ impl DeferredTransactions {
 
 impl Gate {
     /// Handles a request for a read lock of the WAL, and delays it if another program's commit is likely to end soon.
-    pub(super) fn ask_to_read(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
+    pub(super) fn handle_read_request(
+        &mut self,
+        id: RequestId,
+        request: LockRequest,
+        step: &mut Step<'_>,
+    ) {
         let now = step.conditions.now;
         // A reader never waits for a writer in its own process. The threads of a process share one mutex for their
         // locks, so the writer could not unlock while the reader waits.

@@ -35,11 +35,14 @@ pub enum Event {
     Unlock(LockRequest),
     /// The caller could not carry out [`Effect::BeginWrite`], so the write lock is taken back. The caller answers the
     /// lock request itself.
+    // RENAME WriteFailed -> BeginWriteFailed
     WriteFailed(LockRequest),
     /// The timer of a waiting request has fired.
+    // RENAME TimeIsUp -> RequestTimerFired
     TimeIsUp { id: RequestId },
-    /// A writer is about to ask for the write lock, so the cluster lock should be requested ahead of it. The gate sets a
-    /// timer for this if a program's busy handler retries only once a second.
+    /// A writer is about to ask for the write lock, so the cluster lock should be requested ahead of it. The daemon sends
+    /// this before a transaction of its own. The gate also sets a timer for it if a program retries only once a second,
+    /// because the node would not keep the lock from one retry to the next.
     WriterExpected,
     /// The daemon has carried out [`Effect::Checkpoint`], so the application may get its checkpoint lock.
     Checkpointed { id: RequestId, request: LockRequest },
@@ -55,7 +58,7 @@ pub enum Event {
     ClusterLockRecalled { ticket: Ticket, term: u64 },
     /// The timer of a *reservation* has fired: the short time for which the node keeps the lock despite a recall.
     ReservationOver,
-    /// The node's Raft state machine has reached the entry of [`Effect::WhenApplied`].
+    /// The node has applied the Raft log up to the entry that a waiting writer needs ([`Effect::WhenApplied`]).
     LogApplied,
     /// This node does not need the cluster lock for now, and releases it.
     ClusterLockUnneeded,
@@ -69,15 +72,16 @@ pub enum Event {
     /// The transaction is in the log and in this node's files.
     Committed { incarnation: Incarnation, index: u64 },
     /// The transaction will not be committed.
+    // RENAME Refused -> CommitRefused
     Refused,
     /// The writer's COMMIT has failed before its verdict, so the transaction may still be committed.
     FailedBeforeVerdict,
     /// The verdict has arrived after [`Self::FailedBeforeVerdict`]. If the transaction was accepted, it is applied like
     /// that of another node.
     LateVerdict,
-    /// [`Effect::HideChanges`] is done.
+    /// A writer with a rollback journal has gone before its verdict, and the daemon has hidden its pages from readers.
     ChangesHidden,
-    /// [`Effect::RemoveChanges`] is done.
+    /// Such a writer's pages will never be committed, and the daemon has removed them.
     ChangesRemoved,
     /// The writer begins its next transaction without having unlocked. The project's native library, which is loaded
     /// into applications, can keep the write lock between transactions.
@@ -86,6 +90,7 @@ pub enum Event {
     // Write-behind
     /// The writer's transaction, which ends with this frame, has become a pending commit.
     /// [`Gate::may_become_pending`] has allowed that.
+    // RENAME Pending -> CommitPending
     Pending { last_frame: u32 },
     /// The writer syncs the WAL, and so waits for the verdict on its pending commit.
     WriterSyncs,
@@ -93,11 +98,12 @@ pub enum Event {
     TailCommitted { last_frame: u32, index: u64 },
     /// The log has refused the pending commits.
     TailRefused,
-    /// [`Effect::UndoTail`] is done.
+    /// The daemon has taken the refused commits out of the WAL.
     TailUndone,
 
     // Other nodes
     /// Another node has committed a transaction, which has to be applied here.
+    // RENAME Queued -> RemoteTransaction
     Queued(Queued),
     /// After [`Effect::Apply`], the transaction of entry `index` has been written to the files.
     TransactionApplied { incarnation: Incarnation, index: u64 },
@@ -130,8 +136,8 @@ impl Gate {
         match event {
             Event::Lock { id, request } => self.lock(id, request, step),
             Event::Unlock(request) => self.unlock(request, step),
-            Event::WriteFailed(request) => self.on_write_failed(request),
-            Event::TimeIsUp { id } => self.on_time_is_up(id, step),
+            Event::WriteFailed(request) => self.on_begin_write_failed(request),
+            Event::TimeIsUp { id } => self.on_request_timer(id, step),
             Event::WriterExpected => self.on_writer_expected(step),
             Event::Checkpointed { id, request } => self.on_checkpointed(id, request, step),
             Event::DaemonUnlock { slot, file, range } => {
@@ -152,8 +158,8 @@ impl Gate {
             Event::CommitPoint => self.on_commit_point(),
             Event::NothingChanged => self.on_nothing_changed(step),
             Event::Committed { incarnation, index } => self.on_committed(incarnation, index, step),
-            // Before a late verdict, the writer has been told of a failure, so it must not go on even if it is accepted.
-            Event::Refused | Event::LateVerdict => self.on_commit_failed(step),
+            // A late verdict finds a writer whose COMMIT has failed already. So for that writer, even an acceptance is a failure.
+            Event::Refused | Event::LateVerdict => self.on_refused_or_late_verdict(step),
             Event::FailedBeforeVerdict => self.on_failed_before_verdict(step),
             Event::ChangesHidden => self.on_changes_hidden(step),
             Event::ChangesRemoved => self.on_changes_removed(step),

@@ -9,8 +9,10 @@
 //! may go on until a few milliseconds before A's next retry. From then on B is refused too, and A finds the lock free.
 //!
 //! The [gate](super::Gate), which answers all lock requests, asks `may_take_lock`, and then calls `grant` or `refuse`.
-//! It slows the retries down by delaying the answer to a refused program's next unlock (`note_unlock`, and then
-//! `postpone`), which must not be mistaken for a pause of the program.
+//!
+//! The gate also limits how often refused programs retry. Such a program releases its read lock before it sleeps
+//! (`note_unlock`), and the gate may delay its answer to that (`postpone`). That delay must not be mistaken for a pause
+//! of the program.
 //!
 //! A program is identified by its [`Owner`], the kernel's lock owner. All times count from the node's start.
 
@@ -33,7 +35,7 @@ const JITTER: Duration = Duration::from_millis(3);
 /// `os_unix.c`).
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// After a due program has got the lock, it is kept free for nobody during this time, so that it is mostly in use.
-const KEPT_FREE_INTERVAL: Duration = Duration::from_millis(500);
+const COOLDOWN: Duration = Duration::from_millis(500);
 
 /// The history of retries of one program that was refused the lock.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -84,12 +86,14 @@ impl Waiter {
         let is_first_retry = self.waiting_since == self.refused_at;
         let was_slow = self.is_slow;
         let is_slow = is_slow_interval(pause) && (was_slow || is_first_retry);
-        if !is_slow && pause > GIVEN_UP_AFTER {
-            // The pause was no sleep of SQLite. The program had given up, and this is a new wait.
-            self.waiting_since = now;
-        } else if !is_slow && was_slow {
-            // The program only seemed slow. It had given up, and its new wait began with the previous refusal.
-            self.waiting_since = self.refused_at;
+        if !is_slow {
+            if pause > GIVEN_UP_AFTER {
+                // The pause was no sleep of SQLite. The program had given up, and this is a new wait.
+                self.waiting_since = now;
+            } else if was_slow {
+                // The program only seemed slow. It had given up, and its new wait began with the previous refusal.
+                self.waiting_since = self.refused_at;
+            }
         }
         self.is_slow = is_slow;
         self.refused_at = now;
@@ -112,9 +116,11 @@ fn is_slow_interval(pause: Duration) -> bool {
 pub struct Fairness {
     refused: BTreeMap<Owner, Waiter>,
     /// When the write lock was last granted.
-    granted: Duration,
+    #[serde(rename = "granted")]
+    granted_at: Duration,
     /// When a program that was due last got the lock.
-    served: Option<Duration>,
+    #[serde(rename = "served")]
+    due_served_at: Option<Duration>,
 }
 
 impl Fairness {
@@ -127,8 +133,8 @@ impl Fairness {
         self.refused.insert(owner, Waiter::new(now));
     }
 
-    /// Records that the program was refused because another node may write the database at present. Its retry then
-    /// counts as imminent, so that once it is due, no other program overtakes it when this node may write.
+    /// Call this after [`Self::refuse`] if the reason was that another node may write the database at present. The retry
+    /// then counts as imminent, so that once the program is due, no other overtakes it when this node may write.
     pub fn expect_at_once(&mut self, owner: Owner) {
         self.refused.entry(owner).and_modify(|waiter| waiter.expected_pause = Duration::ZERO);
     }
@@ -153,7 +159,7 @@ impl Fairness {
 
     /// Whether `owner` may take the free lock, which it may unless the lock is being kept for another program.
     pub fn may_take_lock(&self, owner: Owner, now: Duration) -> bool {
-        if self.served.is_some_and(|served| now.saturating_sub(served) < KEPT_FREE_INTERVAL) {
+        if self.due_served_at.is_some_and(|served_at| now.saturating_sub(served_at) < COOLDOWN) {
             return true;
         }
         let due = self
@@ -166,7 +172,7 @@ impl Fairness {
         };
         // Another writer may go first only if it will be done before the due program retries, even if it takes twice
         // as long as the last writer. The time since the last grant stands for that writer's time.
-        let last_write_time = now.saturating_sub(self.granted);
+        let last_write_time = now.saturating_sub(self.granted_at);
         let expected_retry = waiter.refused_at + waiter.expected_pause;
         longest_waiting == owner || now + JITTER + 2 * last_write_time < expected_retry
     }
@@ -174,10 +180,10 @@ impl Fairness {
     /// Records that the program got the lock.
     pub fn grant(&mut self, owner: Owner, now: Duration) {
         if self.refused.remove(&owner).is_some_and(|waiter| waiter.is_due(now)) {
-            self.served = Some(now);
+            self.due_served_at = Some(now);
         }
         self.refused.retain(|_, waiter| !waiter.is_gone(now));
-        self.granted = now;
+        self.granted_at = now;
     }
 }
 
@@ -276,13 +282,12 @@ mod tests {
             "A has waited longest"
         );
         fairness.grant(A, now);
-        assert!(fairness.may_take_lock(C, now + KEPT_FREE_INTERVAL.saturating_sub(MS)));
+        assert!(fairness.may_take_lock(C, now + COOLDOWN.saturating_sub(MS)));
         for times in 1..=5 {
             fairness.refuse(B, now + times * 100 * MS);
         }
         assert!(
-            !fairness.may_take_lock(C, now + KEPT_FREE_INTERVAL)
-                && fairness.may_take_lock(B, now + KEPT_FREE_INTERVAL)
+            !fairness.may_take_lock(C, now + COOLDOWN) && fairness.may_take_lock(B, now + COOLDOWN)
         );
     }
 

@@ -11,7 +11,9 @@
 //!   has the index open.
 //!
 //! This file has the tables and the applications' ordinary locks. The daemon takes the same locks for its own jobs
-//! ([`daemon`]). *Exclusive use* means that one application has a database in WAL mode to itself ([`exclusive`]).
+//! ([`daemon`]). One of those is the [`APPLIER`], which writes other nodes' transactions into the files, and keeps all
+//! new readers out while it changes the page size. *Exclusive use* means that one application has a database in WAL mode
+//! to itself ([`exclusive`]).
 
 mod daemon;
 mod exclusive;
@@ -25,7 +27,7 @@ use crate::locks::{Lock, LockTable};
 use crate::sqlite::locks;
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 
-pub(super) use exclusive::ExclusiveUse;
+pub(super) use exclusive::ExclusiveUsePurpose;
 
 /// The bytes of SHARED on the database file.
 const SHARED: ByteRange =
@@ -53,7 +55,7 @@ const fn byte(offset: u64) -> ByteRange {
     ByteRange { start: offset, end: offset }
 }
 
-/// Public queries.
+/// Queries about who holds which lock.
 impl FileLocks {
     fn table(&self, file: LockFile) -> &LockTable<LockOwner> {
         match file {
@@ -66,25 +68,36 @@ impl FileLocks {
     /// wal-index.
     pub fn conflict(&self, request: LockRequest) -> Option<Conflict> {
         let owner = LockOwner::App(request.owner);
-        let mut conflicting =
+        let any_conflict =
             self.table(request.file).find_conflict(owner, request.range, request.kind)?;
-        if request.is_for_shm(locks::DMS) && self.has_index_open(request.owner) {
-            // With this query, newer versions of SQLite find out whether others have the wal-index open, before they
-            // ask for exclusive use (`unixIsSharingShmNode`). The daemon's own lock must not count there.
-            let is_of_other_application = |held: &&Lock<LockOwner>| match held.owner {
-                LockOwner::App(other) => other != request.owner,
-                LockOwner::Daemon(_) => false,
-            };
-            conflicting = *self.shm.locks_in(byte(locks::DMS)).find(is_of_other_application)?;
-        }
-        let Lock { range, kind, pid, .. } = conflicting;
+        // SQLite asks about DMS for two reasons. As an opener, which has no lock on it yet, it must see the daemon's. With the
+        // index open, newer versions ask whether others share it, before they request exclusive use (`unixIsSharingShmNode`).
+        // The daemon's lock must not count then.
+        let asks_for_other_users =
+            request.is_for_shm(locks::DMS) && self.has_index_open(request.owner);
+        let Lock { range, kind, pid, .. } = if asks_for_other_users {
+            self.dms_lock_of_other_application(request.owner)?
+        } else {
+            any_conflict
+        };
         Some(Conflict { range, kind, pid })
+    }
+
+    fn dms_lock_of_other_application(&self, owner: Owner) -> Option<Lock<LockOwner>> {
+        let mut held = self.shm.locks_in(byte(locks::DMS));
+        held.find(|held| matches!(held.owner, LockOwner::App(other) if other != owner)).copied()
     }
 
     /// Whether this application has opened the wal-index. With `locking_mode=EXCLUSIVE` set before its first access,
     /// SQLite keeps an index of its own in memory.
     pub fn has_index_open(&self, owner: Owner) -> bool {
         self.shm.locks_of(LockOwner::App(owner)).any(|held| covers(held.range, locks::DMS))
+    }
+
+    /// Whether this application has a lock on the SHARED range of the database file.
+    pub fn holds_shared_lock(&self, owner: Owner) -> bool {
+        let owner = LockOwner::App(owner);
+        self.database.locks_of(owner).any(|held| held.range.end >= locks::SHARED_FIRST)
     }
 
     /// Whether this application holds SQLite's EXCLUSIVE lock on the database file, in either journal mode.
@@ -129,6 +142,7 @@ impl FileLocks {
 
     /// Returns the owner's pid if it holds SHARED on the database although it has not opened the wal-index, which would
     /// show as a lock on DMS.
+    // RENAME reader_without_index -> pid_if_reading_without_index
     pub fn reader_without_index(&self, owner: Owner) -> Option<u32> {
         let mut database_locks = self.database.locks_of(LockOwner::App(owner));
         let pid = database_locks.find(|held| covers(held.range, locks::SHARED_FIRST))?.pid;
@@ -140,6 +154,7 @@ impl FileLocks {
     }
 
     /// Whether this application holds any lock on `file`.
+    // RENAME has_any -> holds_any_lock
     pub fn has_any(&self, file: LockFile, owner: Owner) -> bool {
         self.table(file).locks_of(LockOwner::App(owner)).next().is_some()
     }
@@ -214,12 +229,6 @@ impl FileLocks {
             && (request.range.start, request.range.end) == (first, last)
             && self.is_app_checkpointing()
             && self.shm.locks_of(owner).any(|held| covers(held.range, locks::READ0))
-    }
-
-    /// Whether this application has a lock on the SHARED range of the database file.
-    pub fn holds_shared_lock(&self, owner: Owner) -> bool {
-        let owner = LockOwner::App(owner);
-        self.database.locks_of(owner).any(|held| held.range.end >= locks::SHARED_FIRST)
     }
 
     /// Whether anybody else has a lock of the database file.

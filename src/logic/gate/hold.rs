@@ -13,13 +13,15 @@
 //! | `Committing` | Committed, refused, or nothing has changed | `Committed`, `Doomed`, or `Writing` |
 //! | `Committing` | The COMMIT fails before the verdict | `OutcomeOpen` |
 //! | `OutcomeOpen` | Any verdict | `Doomed` |
+//! | `Committing`, `OutcomeOpen` | As above, in place of `Doomed`, with `locking_mode=EXCLUSIVE` and nothing queued | `Writing` |
 //! | `Pending` | The writer syncs | `Syncing` |
 //! | `Pending`, `Syncing` | Committed | `Committed` |
 //! | `Syncing` | Refused (a writer in `Pending` cannot be told) | `Doomed` |
 //!
 //! The transitions of pending commits are in [`super::tail`], and the others here. The end of a hold is in
 //! [`super::orphan`]: if an application unlocks or dies too early, its hold is *orphaned*, and the daemon keeps it as the
-//! owner [`ORPHAN_HOLDER`]. The gate's `queue` has the transactions of other nodes that wait to be applied.
+//! owner [`ORPHAN_HOLDER`]. The gate's `queue` has the transactions of other nodes that wait to be applied. The gate does
+//! no I/O, and pushes [`Effect`]s for its caller onto the current [`Step`].
 //!
 //! # Rules
 //!
@@ -87,7 +89,8 @@ impl Hold {
         }
     }
 
-    /// Creates a hold for the daemon, for a change that no application makes.
+    /// Creates the hold with which the daemon switches a new database to WAL mode. That is a transaction with a rollback
+    /// journal. It has the owner of an orphaned hold, because no application's unlock will end it either.
     pub(super) fn for_daemon(pid: u32, since: Duration) -> Self {
         // No file of the mount is involved, so the handle is a placeholder.
         let handle = Handle(0);
@@ -140,7 +143,8 @@ impl Gate {
         }
     }
 
-    /// Records that the log has committed the writer's transaction as entry `index`.
+    /// Records that the log has committed the writer's transaction as entry `index`. `incarnation` identifies this life of
+    /// the database's name, which its first commit begins.
     pub(super) fn on_committed(
         &mut self,
         incarnation: Incarnation,
@@ -152,7 +156,7 @@ impl Gate {
             hold.phase = Phase::Committed { index };
             // If its programs write without a pause, this node keeps its permission to write a little longer.
             self.continue_turn(step);
-            // The node that has written last is the one that switches a new database to WAL mode.
+            // The node that has written last is the one that switches a new database to WAL mode. Any other database ignores this.
             self.must_switch_to_wal = true;
             self.end_if_orphaned(step);
         }
@@ -164,7 +168,7 @@ impl Gate {
     }
 
     /// Records the verdict on a transaction whose COMMIT fails, or has failed already.
-    pub(super) fn on_commit_failed(&mut self, step: &mut Step<'_>) {
+    pub(super) fn on_refused_or_late_verdict(&mut self, step: &mut Step<'_>) {
         self.end_without_commit(Phase::Doomed, step);
     }
 
@@ -184,6 +188,7 @@ impl Gate {
         if let Some(hold) = &mut self.hold {
             hold.phase = Phase::OutcomeOpen;
             if hold.owner == ORPHAN_HOLDER && hold.has_journal() {
+                // The writer has gone, and readers must not see the pages that it has left in the database file.
                 step.effects.push(Effect::HideChanges);
             }
         }

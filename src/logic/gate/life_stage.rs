@@ -71,9 +71,10 @@ impl Gate {
 
     /// Takes the daemon's permanent lock on the wal-index, unless an exclusive lock is in the way. With that lock, no
     /// application is the last user of the database, so none removes the WAL when it closes.
+    // RENAME hold_index_open -> keep_wal_index_open
     pub fn hold_index_open(&mut self, mode: Mode) {
-        if mode == Mode::Wal && !self.holds_index_open {
-            self.holds_index_open = self.locks.lock_dms_shared();
+        if mode == Mode::Wal && !self.keeps_wal_index_open {
+            self.keeps_wal_index_open = self.locks.lock_dms_shared();
         }
     }
 

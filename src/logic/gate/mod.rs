@@ -28,11 +28,13 @@
 //! 3. [`Event::CommitPoint`] says that the transaction is being proposed, and [`Event::Committed`] that the log has it.
 //! 4. [`Event::Unlock`] ends the write, and [`Effect::EndWrite`] makes the transaction visible.
 //!
-//! With write-behind, [`Event::Pending`] takes the place of step 3, and [`Event::TailCommitted`] follows at any later
+//! With write-behind, [`Event::CommitPending`] takes the place of step 3, and [`Event::TailCommitted`] follows at any later
 //! time.
 
 mod applying;
+mod checkpoints;
 pub mod cluster_lock;
+mod daemon_connections;
 mod deferred_transactions;
 mod effect;
 mod event;
@@ -45,6 +47,7 @@ mod new_readers;
 mod orphan;
 pub mod request;
 mod requests;
+mod resumption;
 mod retries;
 mod state;
 mod step;

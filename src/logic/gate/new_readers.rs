@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster_lock::{ClusterLock, RESERVATION};
+use super::cluster_lock::{ClusterLock, Held, RESERVATION};
 use super::effect::Answer;
 use super::request::{LockRequest, Owner, RequestId, covers};
 use super::state::{Gate, LifeStage};
@@ -48,7 +48,7 @@ impl NewReaders {
 
 impl Gate {
     /// Handles a request to read a new database, which waits for all that a writer needs.
-    pub(super) fn ask_to_read_new(
+    pub(super) fn handle_new_database_reader(
         &mut self,
         id: RequestId,
         request: LockRequest,
@@ -70,7 +70,7 @@ impl Gate {
 
     /// Lets the reader of a new database in. The cluster lock cannot be recalled for a moment, so that the reader can
     /// become a writer.
-    pub(super) fn let_in_to_read_new(
+    pub(super) fn admit_new_database_reader(
         &mut self,
         id: RequestId,
         request: LockRequest,
@@ -93,11 +93,17 @@ impl Gate {
 
 /// Whether this is the first lock of a reader of a new database. SQLite takes PENDING for a moment before SHARED
 /// (`unixLock`, `os_unix.c`). Until then it holds nothing that keeps the database from catching up.
-pub(super) fn begins_to_read_new(request: LockRequest, mode: Mode) -> bool {
+pub(super) fn begins_to_read_new_database(request: LockRequest, mode: Mode) -> bool {
     request.file == LockFile::Database
         && request.kind == LockKind::Shared
         && covers(request.range, locks::PENDING)
         && mode.is_new()
+}
+
+/// Whether the node keeps the cluster lock for long enough that the reader of a new database can become a writer. If the
+/// leader has recalled the lock, at least half of the [`RESERVATION`] that puts the recall off must be left.
+pub(super) fn leaves_time_to_write(cluster_lock: Held, now: Duration) -> bool {
+    !cluster_lock.recalled || cluster_lock.is_reserved(now + RESERVATION / 2)
 }
 
 #[cfg(test)]

@@ -2,12 +2,15 @@
 //!
 //! The mount passes SQLite's `fcntl` locks on the database file and on the wal-index (`Shm`) to the [`Gate`], the state
 //! machine that decides who may use the database. It does no I/O, but pushes answers and other [`Effect`]s onto the
-//! current [`Step`]. A request takes one of three paths:
+//! current [`Step`]. `lock` passes the requests that have a special meaning to the modules for those. An ordinary one
+//! is decided here, in `try_or_wait`:
 //!
-//! - It is granted or refused at once, as most are. A conflict with another application is always a refusal.
-//! - It conflicts with one of the daemon's own locks, which are brief, and waits in `awaiting_daemon`.
-//! - It is for the write lock, which also needs the *cluster lock*: the leader's permission for this node to write. It
-//!   waits in `awaiting_cluster_lock` ([`super::write_lock`]), and then gets a [`Hold`], the record of its transaction.
+//! - Without a conflict, it is granted.
+//! - In conflict with another application, it is refused.
+//! - In conflict with one of the daemon's own locks, which are brief, it waits in `awaiting_daemon`.
+//!
+//! A request for the write lock also needs the *cluster lock*, the leader's permission for this node to write. It waits
+//! for that in `awaiting_cluster_lock`, and then gets a [`Hold`], the record of its transaction, which `unlock` ends.
 //!
 //! No request may hang, so a wait normally ends after `lock_wait` with EAGAIN, and SQLite's busy handler does the rest
 //! of the waiting. Each kind of EAGAIN is logged and counted separately: `Taken` if another program is the writer,
@@ -17,14 +20,13 @@
 
 use std::time::Duration;
 
-use super::cluster_lock::ClusterLock;
 use super::effect::{Answer, Effect};
 use super::event::Event;
 use super::exclusive_use::is_for_exclusive_use;
 use super::hold::Hold;
-use super::new_readers::begins_to_read_new;
+use super::new_readers::begins_to_read_new_database;
 use super::orphan::HoldEnd;
-use super::request::{LockOwner, LockRequest, RequestId, TAIL_KEEPER, covers, write_byte};
+use super::request::{LockOwner, LockRequest, RequestId, covers, write_byte};
 use super::state::{Gate, WaitingRequest};
 use super::step::{Mode, Step};
 use crate::sqlite::locks;
@@ -34,22 +36,22 @@ impl Gate {
     /// Handles a lock request according to what SQLite means by it. The first test that matches wins.
     pub(super) fn lock(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
         if request.is_to_write() {
-            self.ask_to_write(id, request, step);
+            self.handle_write_request(id, request, step);
         } else if is_for_exclusive_use(request, step.conditions.mode) {
-            self.ask_for_exclusive_use(id, request, step);
+            self.handle_exclusive_use_request(id, request, step);
         } else if self.ends_exclusive_use(request) {
             self.downgrade_to_shared(id, request, step);
         } else if request.is_for_shm(locks::CKPT) {
-            self.ask_to_checkpoint(id, request, step);
+            self.handle_checkpoint_request(id, request, step);
         } else if request.is_for_shm(locks::RECOVER) {
             // Only the daemon repairs a wal-index. It does so when the lock of the dead writer is released.
             step.answer(id, Answer::Busy);
-        } else if begins_to_read_new(request, step.conditions.mode) {
+        } else if begins_to_read_new_database(request, step.conditions.mode) {
             // A database that has just been created is about to be written by its first reader.
-            self.ask_to_read_new(id, request, step);
+            self.handle_new_database_reader(id, request, step);
         } else if request.is_for_read_mark() {
             // A WAL reader may be delayed until the present writer has committed.
-            self.ask_to_read(id, request, step);
+            self.handle_read_request(id, request, step);
         } else {
             self.try_or_wait(id, request, step);
         }
@@ -125,8 +127,9 @@ impl Gate {
     }
 
     /// Handles the timer of the request `id`, and refuses the request if it is still waiting.
-    pub(super) fn on_time_is_up(&mut self, id: RequestId, step: &mut Step<'_>) {
+    pub(super) fn on_request_timer(&mut self, id: RequestId, step: &mut Step<'_>) {
         let now = step.conditions.now;
+        // Readers that were delayed behind a writer use the same timers.
         self.resume_delayed_readers(step);
         // The deadline is checked because a request that has begun another wait has a later one than this timer.
         let has_timed_out =
@@ -135,36 +138,10 @@ impl Gate {
         if timed_out_count > 0 {
             step.answer(id, Answer::Busy);
         } else if let Some(timed_out) = self.awaiting_cluster_lock.take_if(has_timed_out) {
+            // SQLite's busy handler will ask again, and the program keeps its place among the waiting writers.
             self.expect_retry(timed_out.request, step);
             step.answer(id, Answer::NotInTime);
         }
-    }
-
-    /// Handles a request for the checkpoint lock, by running the daemon's own checkpoint first, so that the application
-    /// finds nothing to do. Unlike an older SQLite, the daemon's is safe against a concurrent restart of the WAL. It also
-    /// first syncs the Raft log's commit mark, so that the database file never gets ahead of what the log would replay.
-    fn ask_to_checkpoint(&mut self, id: RequestId, request: LockRequest, step: &mut Step<'_>) {
-        // A writer in the same process also prevents a checkpoint, because all threads of a process are one owner.
-        // `TAIL_KEEPER` is the daemon's lock for commits that are in the WAL but not yet in the log. It is no reason to
-        // refuse, because the daemon's checkpoint waits until the log has them.
-        let is_taken = self.locks.blocker(request).is_some_and(|owner| owner != TAIL_KEEPER);
-        if is_taken || self.hold.is_some() {
-            step.answer(id, Answer::Busy);
-        } else {
-            step.effects.push(Effect::Checkpoint { id });
-        }
-    }
-
-    /// Answers the request for the checkpoint lock after the daemon's checkpoint.
-    pub(super) fn on_checkpointed(
-        &mut self,
-        id: RequestId,
-        request: LockRequest,
-        step: &mut Step<'_>,
-    ) {
-        let is_free = self.applying.is_none() && self.hold.is_none();
-        let granted = is_free && self.locks.try_lock(request).is_ok();
-        step.answer(id, if granted { Answer::Granted } else { Answer::Busy });
     }
 
     /// Handles an unlock. Closing a file arrives here too, as `F_UNLCK` of all bytes.
@@ -179,7 +156,8 @@ impl Gate {
             file_to_inherit = Some(hold.file);
         }
         self.locks.unlock(request);
-        // In WAL mode, SQLite gives up SHARED only when it closes the database.
+        // In WAL mode, SQLite gives up SHARED only when it closes the database. This goes into the statistics by which the
+        // gate decides whether to delay readers.
         if request.file == LockFile::Database && !self.locks.holds_shared_lock(request.owner) {
             self.deferred_transactions.note_close(request.owner, step.conditions.now);
         }
@@ -195,6 +173,7 @@ impl Gate {
         {
             step.answer(asking.id, Answer::Busy);
         }
+        // Whatever has waited for these locks goes on.
         self.after_release(step);
     }
 
@@ -209,31 +188,5 @@ impl Gate {
         hold.owner == LockOwner::App(unlock.owner)
             && unlock.file == file
             && covers(unlock.range, byte)
-    }
-
-    /// Resumes everything that can go on after a lock was released or an entry was applied.
-    pub(super) fn after_release(&mut self, step: &mut Step<'_>) {
-        // The daemon's own jobs come first. A new database, with its rollback journal, could serve the waiting requests
-        // only one at a time.
-        self.hold_index_open(step.conditions.mode);
-        self.undo_refused_tail_if_free(step);
-        self.switch_to_wal_if_unused(step);
-
-        self.resume_delayed_readers(step);
-        self.retry_awaiting_daemon(step);
-
-        // If nobody writes now, the turn goes to a node that has asked for the cluster lock, then to the queued
-        // transactions of other nodes, and then to the local request that waits for the cluster lock.
-        if self.hold.is_none() && !self.is_switching_to_wal {
-            self.release_if_recalled(step);
-            if !self.queue.is_empty() && self.applying.is_none() {
-                step.effects.push(Effect::Apply);
-            }
-            self.try_answer_writer(step);
-            if self.awaiting_cluster_lock.is_some() && self.cluster_lock == ClusterLock::None {
-                self.request_cluster_lock(step);
-            }
-        }
-        step.effects.push(Effect::WakeWaiters);
     }
 }

@@ -11,6 +11,8 @@
 //! The gate is a pure state machine, and the sibling modules have its transitions. Two more terms recur. A *pending*
 //! commit is already in the WAL, although the Raft log has neither accepted nor refused it yet. An *incarnation* is one
 //! life of a database name, from its creation to its deletion.
+//!
+//! A gate is serialised so that a restarted daemon can continue it. `serde(rename)` keeps the stored names stable.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -74,6 +76,8 @@ pub struct Queued {
     pub entry: EntryId,
     pub incarnation: Incarnation,
     /// The transaction number and checksum of the database after this transaction.
+    #[serde(rename = "new")]
+    // RENAME new -> position_after
     pub new: Position,
     /// The page size in bytes.
     pub page_size: u32,
@@ -130,8 +134,8 @@ pub enum SnapshotLock {
 ///
 /// # Invariants
 ///
-/// - There is at most one hold, and at most one request that waits for the cluster's lock.
-/// - An application gets a hold only while the node has the cluster's lock in the present term, nothing is queued, and
+/// - There is at most one hold, and at most one request that waits for the cluster lock.
+/// - An application gets a hold only while the node has the cluster lock in the present term, nothing is queued, and
 ///   the files have every entry from before that lock was granted.
 /// - The daemon begins to apply an entry only while there is no hold and no pending commit. If an entry arrives during
 ///   a hold whose writer has not begun to commit, that writer's transaction must fail.
@@ -165,6 +169,8 @@ pub struct Gate {
     /// The one request that waits for the cluster lock, or for the files to catch up with the log.
     #[serde(rename = "asking")]
     pub(super) awaiting_cluster_lock: Option<WaitingRequest>,
+
+    // The policies for competing programs and nodes, each of which has a module of its own.
     /// Now and then keeps the write lock free for the local program that has waited longest.
     pub(super) fairness: Fairness,
     /// Limits how often the programs that were refused the write lock can retry.
@@ -181,6 +187,8 @@ pub struct Gate {
     /// Each request for the cluster lock has a [`Ticket`], and the leader *recalls* the lock when another node wants
     /// it. This is the ticket of a recall that has arrived before the lock itself.
     pub(super) recalled_early: Option<Ticket>,
+
+    // The daemon's own work.
     /// What the daemon is writing into the files, or `None` if it is not changing them.
     pub(super) applying: Option<Applying>,
     /// Whether the daemon is switching the database to WAL mode.
@@ -192,11 +200,11 @@ pub struct Gate {
     /// Whether the daemon has taken its permanent lock on the wal-index. SQLite's last connection removes the WAL when
     /// it closes, and this lock keeps every application from being the last.
     #[serde(rename = "keeps_wal")]
-    pub(super) holds_index_open: bool,
+    pub(super) keeps_wal_index_open: bool,
 }
 
 impl Gate {
-    /// Creates the gate of a database whose files hold the log up to the entry `visible`.
+    /// Creates the gate of a database whose files hold the log up to the entry `visible_index`.
     pub fn new(incarnation: Option<Incarnation>, visible_index: u64) -> Self {
         Self {
             stage: LifeStage::Replaying { until: None },
@@ -219,7 +227,7 @@ impl Gate {
             applying: None,
             is_switching_to_wal: false,
             must_switch_to_wal: false,
-            holds_index_open: false,
+            keeps_wal_index_open: false,
         }
     }
 
@@ -258,7 +266,7 @@ impl Gate {
             && !self.is_switching_to_wal
     }
 
-    /// Whether this is an empty file that this node created, with no commit finished or in progress.
+    /// Whether this is an empty file that this node created, with no commit that is finished or that the log may still accept.
     pub fn is_local_only(&self) -> bool {
         self.incarnation.is_none()
             && self.queue.is_empty()

@@ -4,29 +4,51 @@
 //! use* (`locking_mode=EXCLUSIVE`). A writer also needs the *cluster lock*, the leader's permission for this node to
 //! write. The [`Gate`], a state machine without I/O that pushes its answers onto a [`Step`], takes three steps:
 //!
-//! 1. `ask_to_write` checks the local obstacles, so that the node does not take the cluster lock for a program that
+//! 1. `handle_write_request` checks the local obstacles, so that the node does not take the cluster lock for a program that
 //!    cannot write anyway.
 //! 2. `wait_for_cluster_lock` puts the request into `awaiting_cluster_lock`, and asks the leader.
 //! 3. `try_answer_writer` runs after each relevant event. Once the node has the cluster lock and the files have caught
 //!    up with the Raft log, the application gets a [`Hold`], the record of its write transaction.
 //!
-//! There is never more than one hold or one waiting request, because step 1 refuses everybody while there is either
-//! (`has_writer`). The first reader of a new database is about to write, and so takes steps 2 and 3 too. It is the only
-//! shared request here ([`super::new_readers`]).
+//! There is never more than one hold or one waiting request, because step 1 refuses everybody while there is either.
+//! The refusals `Busy`, `Taken` and `NotInTime` are all EAGAIN to the program, and differ only in the daemon's logs and
+//! counters.
+//!
+//! One kind of reader also takes steps 2 and 3: that of a database which has just been created, because it is about to
+//! write ([`super::new_readers`]).
 
-use super::cluster_lock::RESERVATION;
 use super::effect::{Answer, Effect};
 use super::event::Event;
 use super::exclusive_use::is_for_exclusive_use;
 use super::hold::Hold;
+use super::new_readers::leaves_time_to_write;
 use super::request::{LockOwner, LockRequest, RequestId};
 use super::state::{Gate, LifeStage, WaitingRequest};
-use super::step::{Mode, Step};
+use super::step::{Conditions, Mode, Step};
 use litefs_py_base::ports::{LockFile, LockKind};
+
+/// What keeps a request from the write lock on this node, apart from another writer.
+enum Obstacle {
+    /// A lock of the daemon, which is brief, and so is waited for.
+    DaemonLock,
+    /// Anything else, for which the request is refused.
+    Other,
+}
+
+/// Whether this request is that of a new database's reader, the only one here that is not for a write lock.
+fn is_reader_of_new_database(request: LockRequest) -> bool {
+    request.kind == LockKind::Shared
+}
+
+/// Whether the process that has `hold` with a rollback journal, and has changed nothing under it, now asks for the write
+/// lock of the WAL. That request comes from a second connection, which has opened the WAL and for which the first waits.
+fn moves_to_wal(hold: Hold, request: LockRequest, conditions: &Conditions) -> bool {
+    hold.has_journal() && request.file == LockFile::Shm && !conditions.has_uncommitted_changes
+}
 
 impl Gate {
     /// Refuses the request, makes it wait for a lock of the daemon, or passes it on to wait for the cluster lock.
-    pub(super) fn ask_to_write(
+    pub(super) fn handle_write_request(
         &mut self,
         id: RequestId,
         request: LockRequest,
@@ -35,50 +57,62 @@ impl Gate {
         if self.stage == LifeStage::Deleted {
             return step.answer(id, Answer::Deleted);
         }
-        let now = step.conditions.now;
 
         // The process may have the write lock already, because all its connections are one owner.
         if let Some(hold) = self.hold.filter(|hold| hold.owner == LockOwner::App(request.owner)) {
-            // One connection of the process holds RESERVED but has changed nothing, and a second one, which has opened
-            // the WAL, makes this request. The first waits for the second, so its hold ends, and a new one begins.
-            let moves_to_wal = hold.has_journal()
-                && request.file == LockFile::Shm
-                && !step.conditions.has_uncommitted_changes;
-            if !moves_to_wal {
+            if !moves_to_wal(hold, request, step.conditions) {
                 let is_granted = self.locks.try_lock(request).is_ok();
                 return step.answer(id, if is_granted { Answer::Granted } else { Answer::Busy });
             }
+            // The unused hold ends, and the request goes on like that of any new writer.
             self.end_hold(step);
         }
 
-        // Refuse the request if another program is writing, or the lock is kept for one that has waited longer. That
-        // fairness does not apply in a new database, where the program has already waited before it could read.
-        // `deferred_transactions` only keeps statistics here, on whether refused programs retry or give up.
-        self.deferred_transactions.note_write_request(request.owner, now);
-        let may_take_lock =
-            step.conditions.mode.is_new() || self.fairness.may_take_lock(request.owner, now);
-        if self.has_writer() || !may_take_lock {
-            self.fairness.refuse(request.owner, now);
-            if request.file == LockFile::Shm {
-                self.deferred_transactions.note_refusal(request.owner, now);
-            }
+        if !self.compete_with_local_writers(request, step.conditions) {
             return step.answer(id, Answer::Taken);
         }
+        match self.local_obstacle(request, step.conditions) {
+            Some(Obstacle::DaemonLock) => self.wait_for_daemon(id, request, step),
+            Some(Obstacle::Other) => step.answer(id, Answer::Busy),
+            None => self.wait_for_cluster_lock(id, request, step),
+        }
+    }
 
-        // Then come the node's own obstacles, and the byte-range locks. A tail that needs undoing consists of commits
-        // in the WAL that the log has refused.
-        if step.conditions.is_closed_to_writers || self.tail.needs_undo() {
-            return step.answer(id, Answer::Busy);
+    /// Returns whether this program is the node's next writer, and records the refusal if it is not. It loses to a program
+    /// that is writing, and to one for which the lock is kept because it has waited longer.
+    fn compete_with_local_writers(
+        &mut self,
+        request: LockRequest,
+        conditions: &Conditions,
+    ) -> bool {
+        let now = conditions.now;
+        // `deferred_transactions` only keeps statistics here, on whether refused programs retry or give up.
+        self.deferred_transactions.note_write_request(request.owner, now);
+        // Fairness does not apply in a new database, where the program has already waited before it could read.
+        let may_take_lock =
+            conditions.mode.is_new() || self.fairness.may_take_lock(request.owner, now);
+        if may_take_lock && !self.has_writer() {
+            return true;
         }
-        match self.blocker(request, step.conditions.mode) {
-            Some(LockOwner::Daemon(_)) => return self.wait_for_daemon(id, request, step),
-            Some(LockOwner::App(_)) => return step.answer(id, Answer::Busy),
-            None if self.locks.is_another_checkpointing(request) => {
-                return step.answer(id, Answer::Busy);
-            }
-            None => {}
+        self.fairness.refuse(request.owner, now);
+        if request.file == LockFile::Shm {
+            self.deferred_transactions.note_refusal(request.owner, now);
         }
-        self.wait_for_cluster_lock(id, request, step);
+        false
+    }
+
+    fn local_obstacle(&self, request: LockRequest, conditions: &Conditions) -> Option<Obstacle> {
+        // The node is stopping or read-only, or the WAL's tail has commits that the Raft log has refused.
+        if conditions.is_closed_to_writers || self.tail.needs_undo() {
+            return Some(Obstacle::Other);
+        }
+        // `blocker` is the owner of a conflicting byte-range lock.
+        match self.blocker(request, conditions.mode) {
+            Some(LockOwner::Daemon(_)) => Some(Obstacle::DaemonLock),
+            Some(LockOwner::App(_)) => Some(Obstacle::Other),
+            // Older versions of SQLite can lose frames if a writer begins during another application's checkpoint.
+            None => self.locks.is_another_checkpointing(request).then_some(Obstacle::Other),
+        }
     }
 
     /// Makes this the request that waits for the cluster lock. It is answered at once if that is possible, and
@@ -91,14 +125,16 @@ impl Gate {
     ) {
         let now = step.conditions.now;
         let time = step.conditions.lock_wait;
-        // These two times decide how long the node keeps asking for the cluster lock, and how long it keeps that lock.
+        // The node keeps asking for the cluster lock for a while after this time.
         self.last_write_request_at = Some(now);
+        // Its *turn*, for which it keeps that lock, is longer if its programs write without a pause.
         self.turn.note_request(now);
         self.awaiting_cluster_lock = Some(WaitingRequest { id, request, deadline: now + time });
         self.try_answer_writer(step);
         if self.awaiting_cluster_lock.is_none() {
             return;
         }
+        // The node may have the cluster lock already, and lack only some entries of the log.
         self.wake_when_log_applied(step);
         step.effects.push(Effect::After { time, event: Event::TimeIsUp { id } });
         self.request_cluster_lock(step);
@@ -114,18 +150,15 @@ impl Gate {
             return;
         }
         let Some(held) = self.cluster_lock.usable(conditions.term, conditions.now) else { return };
-        // The reader of a new database needs time to become a writer. If the leader has recalled the cluster lock, at
-        // least half of the grace period in which the node still keeps it (`RESERVATION`) must be left.
-        let is_reader_of_new = request.kind == LockKind::Shared;
-        let ends_soon = held.recalled && !held.is_reserved(conditions.now + RESERVATION / 2);
-        if is_reader_of_new && ends_soon {
+        if is_reader_of_new_database(request) && !leaves_time_to_write(held, conditions.now) {
             return;
         }
 
+        // The transactions of other nodes wait in `queue`, and are `applying` while the daemon writes them into the files.
         let has_unapplied_work =
             !self.queue.is_empty() || self.applying.is_some() || self.tail.needs_undo();
-        // Each entry that this node takes from the log passes through `queue`. So without unapplied work, the files are
-        // as far as the node's log, or as the database's own last visible entry if that is later.
+        // Without such work, the files are as far as the node's log. During the installation of a snapshot they can be
+        // further, because this database gets its content before the log moves on.
         let files_index = self.visible_index.max(conditions.log_applied_index);
         // `held.index` is the database's last entry when the cluster lock was granted.
         let is_caught_up = !has_unapplied_work && files_index >= held.index;
@@ -158,10 +191,10 @@ impl Gate {
             self.locks.try_lock(request)
         };
         if locked.is_err() {
-            // Somebody has taken a conflicting lock during the wait.
+            // Somebody has taken a conflicting lock during the wait, so the cluster lock came too late.
             step.answer(id, Answer::NotInTime);
-        } else if request.kind == LockKind::Shared {
-            self.let_in_to_read_new(id, request, step);
+        } else if is_reader_of_new_database(request) {
+            self.admit_new_database_reader(id, request, step);
         } else {
             self.fairness.grant(request.owner, conditions.now);
             // Exclusive use is requested on the database file, but the transaction is written to the WAL.
@@ -173,7 +206,7 @@ impl Gate {
 
     /// Takes the write lock back, because the daemon could not begin to capture the writes or is restarting.
     /// It undoes [`Effect::BeginWrite`] before the application has learnt of the lock.
-    pub(super) fn on_write_failed(&mut self, request: LockRequest) {
+    pub(super) fn on_begin_write_failed(&mut self, request: LockRequest) {
         self.hold = None;
         self.locks.unlock(request);
     }

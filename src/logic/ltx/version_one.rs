@@ -30,7 +30,7 @@ pub struct EncoderV1<W: Write> {
     header: Header,
     order: PageOrder,
     /// The checksum of the pages so far. For a snapshot, it becomes that of the database.
-    database: Checksum,
+    pages_checksum: Checksum,
 }
 
 impl<W: Write> EncoderV1<W> {
@@ -43,7 +43,7 @@ impl<W: Write> EncoderV1<W> {
         let mut sink = Sink::new(writer);
         sink.write_and_hash(&bytes, "the header")?;
         let order = PageOrder::new(&header);
-        Ok(Self { sink, header, order, database: Checksum(Checksum::FLAG) })
+        Ok(Self { sink, header, order, pages_checksum: Checksum(Checksum::FLAG) })
     }
 
     /// Writes one page. Page numbers must rise. A snapshot needs all pages except the lock page.
@@ -56,7 +56,7 @@ impl<W: Write> EncoderV1<W> {
             return Err(LtxError::PageLength { pgno, len: page.len(), page_size });
         }
         self.order.next(pgno)?;
-        self.database = self.database.toggle(page_checksum(pgno, page));
+        self.pages_checksum = self.pages_checksum.toggle(page_checksum(pgno, page));
         self.sink.write_and_hash(&pgno.to_be_bytes(), "a page")?;
         self.sink.write_and_hash(page, "a page")
     }
@@ -69,14 +69,17 @@ impl<W: Write> EncoderV1<W> {
     /// snapshot, or writing failed.
     pub fn finish(mut self, post_apply: Checksum) -> Result<(W, Trailer), LtxError> {
         self.order.end()?;
-        let said = post_apply_to_wire(post_apply, self.header.commit)?;
-        if self.header.is_snapshot() && said != self.database {
-            return Err(LtxError::SnapshotChecksum { said, computed: self.database });
+        let declared = post_apply_to_wire(post_apply, self.header.commit)?;
+        if self.header.is_snapshot() && declared != self.pages_checksum {
+            return Err(LtxError::SnapshotChecksum {
+                said: declared,
+                computed: self.pages_checksum,
+            });
         }
         self.sink.write_and_hash(&END_OF_PAGES, "the end of the pages")?;
-        self.sink.write_and_hash(&said.0.to_be_bytes(), "the trailer")?;
+        self.sink.write_and_hash(&declared.0.to_be_bytes(), "the trailer")?;
         let (writer, file) = self.sink.end()?;
-        Ok((writer, Trailer { post_apply: said, file }))
+        Ok((writer, Trailer { post_apply: declared, file }))
     }
 }
 

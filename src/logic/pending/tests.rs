@@ -1,3 +1,4 @@
+use super::record_sending::RECORD_RETRY_DELAY;
 use super::*;
 use crate::sqlite::Salts;
 
@@ -47,16 +48,19 @@ fn a_bundle_is_sent_at_once_only_if_somebody_waits_for_it() {
     let mut pending = Pending::default();
     pending.add_record();
     pending.add_commit(&name("a"), frames(2, 1), START);
-    assert_eq!(pending.want(1, Waiter::Response), None);
-    assert_eq!(pending.due(BYTES_MAX), Some(SEND_DELAY));
-    assert_eq!(pending.want(2, Waiter::Response), Some(2));
-    assert_eq!(pending.due(BYTES_MAX), Some(Duration::ZERO));
+    assert_eq!(pending.note_waiter(1, Waiter::Response), None);
+    assert_eq!(pending.bundle_due_at(BYTES_MAX), Some(SEND_DELAY));
+    assert_eq!(pending.note_waiter(2, Waiter::Response), Some(2));
+    assert_eq!(pending.bundle_due_at(BYTES_MAX), Some(Duration::ZERO));
     pending.send(START);
     pending.add_commit(&name("a"), frames(2, 2), START);
-    assert_eq!((pending.want(2, Waiter::Response), pending.due(BYTES_MAX)), (Some(2), None));
+    assert_eq!(
+        (pending.note_waiter(2, Waiter::Response), pending.bundle_due_at(BYTES_MAX)),
+        (Some(2), None)
+    );
     pending.accept(START);
     assert_eq!(pending.progress().changes_safe_up_to, 2);
-    assert_eq!(pending.due(BYTES_MAX), Some(SEND_DELAY));
+    assert_eq!(pending.bundle_due_at(BYTES_MAX), Some(SEND_DELAY));
 }
 
 #[test]
@@ -65,8 +69,8 @@ fn on_slow_disks_an_answer_waits_for_the_commits_of_the_other_clients() {
     let mut pending = Pending::default();
     let commit = |pending: &mut Pending, millis| {
         pending.add_commit(&name("a"), frames(2, 1), at(millis));
-        pending.want(u64::MAX, Waiter::Response);
-        pending.due(BYTES_MAX)
+        pending.note_waiter(u64::MAX, Waiter::Response);
+        pending.bundle_due_at(BYTES_MAX)
     };
     assert_eq!(commit(&mut pending, 0), Some(at(0)));
     for millis in [0, 0, 0] {
@@ -75,13 +79,17 @@ fn on_slow_disks_an_answer_waits_for_the_commits_of_the_other_clients() {
     pending.send(at(0));
     commit(&mut pending, 1);
     pending.accept(at(8));
-    assert_eq!(pending.due(BYTES_MAX), Some(at(10)), "a pause of a quarter of the round trip");
+    assert_eq!(
+        pending.bundle_due_at(BYTES_MAX),
+        Some(at(10)),
+        "a pause of a quarter of the round trip"
+    );
     assert_eq!(commit(&mut pending, 9), Some(at(11)));
     assert_eq!(commit(&mut pending, 15), Some(at(16)), "one round trip at most");
 
     let mut syncing = pending.clone();
-    syncing.want(u64::MAX, Waiter::SystemCall);
-    assert_eq!(syncing.due(BYTES_MAX), Some(at(8)));
+    syncing.note_waiter(u64::MAX, Waiter::SystemCall);
+    assert_eq!(syncing.bundle_due_at(BYTES_MAX), Some(at(8)));
     commit(&mut pending, 15);
     assert_eq!(commit(&mut pending, 15), Some(at(8)), "all five are here");
 
@@ -121,41 +129,41 @@ fn records(last_number: i64, age: Option<Duration>) -> UncommittedRecords {
 fn records_are_sent_after_a_delay_unless_an_operation_waits_for_them() {
     let at = Duration::from_millis;
     let mut pending = Pending::default();
-    assert_eq!(pending.records_due(records(7, Some(at(5))), at(100)), Some(at(115)));
-    assert_eq!(pending.records_due(records(7, None), at(100)), None);
-    pending.want_record(7);
-    assert_eq!(pending.records_due(records(7, None), at(100)), Some(at(100)));
-    pending.send_records();
+    assert_eq!(pending.records_due_at(records(7, Some(at(5))), at(100)), Some(at(115)));
+    assert_eq!(pending.records_due_at(records(7, None), at(100)), None);
+    pending.note_record_waiter(7);
+    assert_eq!(pending.records_due_at(records(7, None), at(100)), Some(at(100)));
+    pending.note_records_sent();
     assert!(!pending.may_send_records());
-    pending.finish_records(7);
+    pending.note_attempt_succeeded(7);
     assert!(pending.may_send_records());
-    assert_eq!(pending.records_due(records(7, Some(at(50))), at(100)), None);
+    assert_eq!(pending.records_due_at(records(7, Some(at(50))), at(100)), None);
 }
 
 #[test]
 fn records_behind_a_pending_commit_hurry_its_bundle_and_never_travel_alone() {
     let mut pending = Pending::default();
     pending.add_commit(&name("a"), frames(2, 1), START);
-    pending.want_record(7);
+    pending.note_record_waiter(7);
     assert!(!pending.may_send_records());
-    assert_eq!(pending.due(BYTES_MAX), Some(START));
+    assert_eq!(pending.bundle_due_at(BYTES_MAX), Some(START));
     pending.send(START);
     assert!(!pending.may_send_records());
     pending.accept(START);
-    pending.decide_records(7);
+    pending.note_records_decided(7);
     pending.add_commit(&name("a"), frames(2, 2), START);
-    assert_eq!(pending.due(BYTES_MAX), Some(SEND_DELAY));
+    assert_eq!(pending.bundle_due_at(BYTES_MAX), Some(SEND_DELAY));
 }
 
 #[test]
 fn after_a_failure_only_a_new_operation_ends_the_pause() {
     let mut pending = Pending::default();
     let old = records(7, Some(RECORD_DELAY));
-    pending.want_record(7);
-    pending.send_records();
-    pending.fail_records(START);
+    pending.note_record_waiter(7);
+    pending.note_records_sent();
+    pending.note_attempt_failed(START);
     assert_eq!(pending.progress().record_failures, 1);
-    assert_eq!(pending.records_due(old, START), Some(RECORD_RETRY_DELAY));
-    pending.want_record(7);
-    assert_eq!(pending.records_due(old, START), Some(START));
+    assert_eq!(pending.records_due_at(old, START), Some(RECORD_RETRY_DELAY));
+    pending.note_record_waiter(7);
+    assert_eq!(pending.records_due_at(old, START), Some(START));
 }

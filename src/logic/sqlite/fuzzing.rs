@@ -23,6 +23,12 @@ pub fn wal(bytes: &[u8]) {
         assert_eq!(Some(&header.encode()[..]), bytes.get(..HEADER_SIZE));
         follow(header.tip(), bytes.get(HEADER_SIZE..).unwrap_or_default());
     }
+    build_wal(bytes);
+}
+
+/// Builds a WAL, and checks that its parts parse again. The first 16 bytes give the header: its flags, its page size and,
+/// in the last eight, its salts. Each frame then takes a page number, a commit size, and up to 64 bytes of content.
+fn build_wal(bytes: &[u8]) {
     let Some((head, mut rest)) = bytes.split_first_chunk::<16>() else { return };
     let [flags, size, .., a, b, c, d, e, f, g, h] = *head;
     let header = WalHeader {
@@ -60,6 +66,7 @@ fn follow(mut tip: WalTip, mut frames: &[u8]) {
 }
 
 /// Returns the seeds for [`wal`]: a valid WAL with one frame, and bytes from which one is built.
+// RENAME wals -> wal_seeds
 pub fn wals() -> Vec<Vec<u8>> {
     let salts = Salts([1, 2, 3, 4, 5, 6, 7, 8]);
     let header = WalHeader { big_endian: false, page_size: 512, sequence: 7, salts };
@@ -77,18 +84,21 @@ pub fn journal(bytes: &[u8]) {
     if let Some(header) = JournalHeader::parse(bytes) {
         assert_eq!(JournalHeader::parse(&header.encode()), Some(header));
         assert_eq!(Some(&header.encode()[..]), bytes.get(..header.encode().len()));
-        for at in [28, header.sector_size as usize] {
+        // Try a page record right after the header, and where SQLite puts the first one.
+        for at in [header.encode().len(), header.sector_size as usize] {
             if let Some(record) = bytes.get(at..).and_then(|rest| header.record(rest)) {
                 assert_eq!(record.data.len(), header.page_size as usize);
             }
         }
     }
     if let Some(record) = SuperJournal::parse(bytes) {
+        // The argument of `encode` is the page number with which the record begins. Any will do.
         assert_eq!(SuperJournal::parse(&record.encode(7)), Some(record));
     }
     if let Some(tail) = bytes.last_chunk::<SUPER_TAIL_SIZE>() {
         let _ = SuperJournal::name_len(tail);
     }
+    // Also use the first bytes as the name in a record.
     let name = bytes.get(..bytes.len().min(600)).unwrap_or_default().to_vec();
     if !name.is_empty() {
         let record = SuperJournal { name };
@@ -97,6 +107,7 @@ pub fn journal(bytes: &[u8]) {
 }
 
 /// Returns the seeds for [`journal`]: a header, and a super-journal record.
+// RENAME journals -> journal_seeds
 pub fn journals() -> Vec<Vec<u8>> {
     let header = JournalHeader {
         records: Some(1),
@@ -106,7 +117,8 @@ pub fn journals() -> Vec<Vec<u8>> {
         page_size: 512,
     };
     let record = SuperJournal { name: b"/x/app.db-mj0123ABCDE".to_vec() };
-    vec![header.encode().to_vec(), record.encode(2_097_153)]
+    let lock_page_for_512_bytes = 2_097_153;
+    vec![header.encode().to_vec(), record.encode(lock_page_for_512_bytes)]
 }
 
 /// Parses the bytes as the first page of a database.
@@ -123,6 +135,7 @@ pub fn header(bytes: &[u8]) {
 }
 
 /// Returns the seed for [`header`].
+// RENAME headers -> header_seeds
 pub fn headers() -> Vec<Vec<u8>> {
     let mut bytes = database_header::MAGIC.to_vec();
     bytes.extend([16, 0, 2, 2, 0, 64, 32, 32, 0, 0, 0, 1, 0, 0, 0, 5]);
@@ -184,14 +197,17 @@ pub fn index(bytes: &[u8]) {
     let memory = Memory(RefCell::new(memory));
     while let Some((&[a, b, c, d, e, f], more)) = rest.split_first_chunk::<6>() {
         let word = usize::from(u16::from_le_bytes([a, b])) % (REGIONS * REGION_SIZE / 4);
+        // The regions of `Memory` are contiguous, so a word beyond region 0 lands in the next one.
         memory.store(0, word, u32::from_le_bytes([c, d, e, f]));
         rest = more;
     }
     let found = wal_index::read_header(&memory);
     let _ = wal_index::checkpoint_info(&memory);
+    // Without a valid header, search enough frames to reach into the second region.
     let frames = found.map_or(5000, |header| header.max_frame);
+    let min_frame = 0;
     for page in 0..4 {
-        if let Ok(Some(frame)) = wal_index::lookup(&memory, frames, page, 0) {
+        if let Ok(Some(frame)) = wal_index::lookup(&memory, frames, page, min_frame) {
             assert!(frame <= frames && frame != 0);
             assert_eq!(wal_index::frame_page(&memory, frame), Ok(page));
         }
@@ -199,6 +215,7 @@ pub fn index(bytes: &[u8]) {
     if wal_index::repair_header(&memory).is_ok() {
         assert!(wal_index::read_header(&memory).is_ok(), "a repaired header cannot be read");
     }
+    // Append three frames, with the pages 3, 3 and 9. A lookup of page 3 then has to find the second of them.
     if let Ok(header) = found
         && let Some(next) = header.max_frame.checked_add(1)
         && wal_index::append(&memory, next, &[3, 3, 9]).is_ok()
@@ -210,6 +227,7 @@ pub fn index(bytes: &[u8]) {
 }
 
 /// Returns the seed for [`index`]: a valid header.
+// RENAME indexes -> index_seeds
 pub fn indexes() -> Vec<Vec<u8>> {
     let memory = Memory(RefCell::new(vec![0; REGIONS * REGION_SIZE]));
     let header = IndexHeader {

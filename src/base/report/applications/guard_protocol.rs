@@ -6,14 +6,14 @@
 //! 3. The guard starts an *instance*, which is the application's processes on this machine. The instance is *steady*
 //!    once it has worked for some seconds. Clients reach it at a *floating address*, an IP address that moves with the
 //!    application, or another node forwards their connections through a *tunnel*.
-//!    application, or another node forwards their connections.
 //! 4. The grant is a lease, which each answer renews. If the reports stop, the leader gives a standby the next grant.
 //!
 //! An application can also run on every machine at once. The *active* machine is then the one with the floating address.
 //!
 //! What the machines run is the application's *definition*: its options, files and images. Root *approves* each new
-//! one, under the next *revision*. An update, a rollback or a restore makes a new *release* ([`super::releases`]),
-//! which is *on trial*, and gets no clients, until it has passed its first health check.
+//! one, under the next *revision*. An update, a rollback or a restore makes a new *release* ([`super::releases`]). It is
+//! *on trial*, and gets no clients, until it has passed its first health check. A *rolling* update has no trial: it
+//! replaces one machine's instance after the other, and each gets clients once it is steady.
 //!
 //! A report has five kinds of bad news:
 //!
@@ -22,7 +22,7 @@
 //! | `obstacle` | The instance cannot start here. |
 //! | `trouble` | It runs, but is not fully working. |
 //! | `failure` | It has ended. |
-//! | `gaps` | A failover would lose something. |
+//! | `gaps` | A failover would lose something, or a part of the application is beyond the guard's control. |
 //! | `notes` | Anything else, which does no harm. |
 //!
 //! The doc comments of these types are the text of the API's reference, so notes for developers are plain comments.
@@ -59,6 +59,7 @@ pub struct GuardReport {
     /// The TCP port at which clients reach the application from other machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+    // The addresses from which the node connects to the instance when it forwards a client.
     /// Without these, forwarded clients come from whatever address the kernel chooses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sources: Option<ClientSources>,
@@ -74,7 +75,8 @@ pub struct GuardReport {
     /// What a failover would lose, or what the guard does not control.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gaps: Vec<String>,
-    // The next three fields concern write-behind, which `super::write_behind` explains.
+    // With *write-behind*, changes return before a quorum has them, and the guard's *output gate* holds the answers to
+    // clients back until it does. The next three fields turn that on for files and for commits, and give the gate's id.
     /// Changes of files in the application's directory return before a quorum has them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub write_behind: bool,
@@ -84,6 +86,7 @@ pub struct GuardReport {
     /// The output gate that the guard has opened for its instance. Nothing is written behind without it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output_gate: Option<u32>,
+    // Further details about the application on this machine.
     /// A guard of version 0.3 or earlier has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub findings: Option<GuardFindings>,
@@ -95,7 +98,7 @@ impl GuardReport {
     }
 
     /// Checks the limits of the report's bad news, of its definition and of `with`, and then its options with
-    /// [`check_guard`]. The error says what is allowed.
+    /// [`check_registration`]. The error says what is allowed.
     pub fn check(&self, name: &str) -> Result<(), &'static str> {
         if matches!(&self.instance, InstanceReport::Idle { failure: Some(why), .. } if why.len() > TEXT_BYTES_MAX)
         {
@@ -210,13 +213,12 @@ pub struct GuardAnswer {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_active: bool,
     /// The instance belongs to a release that is rolling. It gets one start, and no client until it works steadily.
+    // The guard does not restart such an instance if it fails.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    // *Rolling* means that the instances on all machines are replaced one after the other. The guard does not restart
-    // such an instance if it fails.
     pub is_rolling: bool,
     /// This is the first instance of its release, so the release command has to succeed before it starts.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     // The *release command* is a command of the user's that runs once before a new release, such as a schema migration.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_first_of_release: bool,
     /// The revision of the approval that the guard has to install.
     #[serde(default, skip_serializing_if = "Option::is_none")]

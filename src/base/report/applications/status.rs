@@ -88,6 +88,7 @@ pub struct ApplicationStatus {
     /// The addition, update, rollback or restore that is under way.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<OperationStatus>,
+    // An update that replaced the program in place has failed. The data were restored, but the earlier release stays down.
     /// A release has failed, and the one before it has its data back. That is not started, because the failed program may
     /// still be at its path.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -156,6 +157,7 @@ impl ApplicationStatus {
 
     /// The applications that have to run on the same machine as this one, according to any of its guards.
     pub fn colocated_applications(&self) -> BTreeSet<&String> {
+        // `with` has the names that a guard was given with `--with`.
         self.machines.values().flat_map(|findings| &findings.with).collect()
     }
 }

@@ -1,27 +1,37 @@
-//! The steps of an *operation*: the addition, update, rollback or restore that makes an application's next release.
+//! The messages that drive an *operation*: the addition, update, rollback or restore of an application. Its result is
+//! the application's next *release*.
 //!
-//! One process, the *worker*, drives it, which is usually the user's command. The application's *definition* is the
-//! options, files and images with which all machines run it.
+//! One process, the *worker*, does the work. It is usually the user's command. It sends each step to the Raft leader as
+//! an [`OperationAction`], which moves the operation through the [`OperationPhase`]s:
 //!
-//! The worker sends each step to the Raft leader as an [`OperationAction`], which moves the operation through the
-//! [`OperationPhase`]s. An update goes like this:
+//! | Action | In phase | Leads to | Meaning |
+//! |---|---|---|---|
+//! | `Begin` | | `Preparing` | The sender becomes the worker. |
+//! | `Expire` | `Preparing` | | Prunes old releases from the history. |
+//! | `Offer` | `Preparing`, `Paused` | | Proposes a new *definition*: the options, files and images that all machines run. |
+//! | `Fetched` | any | | A machine has downloaded those images. |
+//! | `Pause` | `Preparing` | `Paused` | Stops the application. |
+//! | `Save`, `SaveState` | `Paused` | | Says where the worker has saved the data. `SaveState` adds their checksums. |
+//! | `Change` | `Paused` | `Changing` | The worker is about to change the data, as in a rollback or a restore. |
+//! | `Try` | `Paused`, `Changing` | `Trial` | Starts the new release. Its first passed health check ends the operation, or leads an addition to `Verifying`. |
+//! | `Confirm` | `Verifying` | the end | The added application matches the *original*, the installation that it replaces. |
+//! | `Roll` | `Preparing` | `Rolling` | Takes the place of `Pause` to `Try` for an application that runs on every machine. |
 //!
-//! 1. `Begin` starts the operation in the phase `Preparing`, and `Offer` proposes the new definition. Each machine
-//!    downloads its container images, and reports `Fetched`.
-//! 2. `Pause` stops the application (`Paused`). The worker saves the data, and says where with `SaveState`.
-//! 3. If the worker is going to change the data, as in a rollback or a restore, it first sends `Change` (`Changing`).
-//! 4. `Try` starts the new release while clients wait (`Trial`). If it passes its first health check, the operation ends.
-//! 5. If the release fails, the saved data are restored where that is safe (`Reverting`), and the worker reports
-//!    `Reverted`. The earlier release is in effect again, and the new one was *taken back*.
+//! A failed operation is *taken back* as far as that is safe: the earlier release returns, if need be with its saved data.
 //!
-//! The worker holds a lease (`Renew`), so that the cluster can finish or undo the operation if the worker dies.
+//! | Action | In phase | Leads to | Meaning |
+//! |---|---|---|---|
+//! | `Fail` | any | the end, or `Reverting` | The operation has failed. `Reverting` follows if the saved data must be restored. |
+//! | `Cancel` | before `Trial` | as `Fail` | Like `Fail`, but the worker has not touched the data. |
+//! | `Reverted` | `Reverting` | the end | The saved data are restored. |
+//! | `GiveUp` | `Reverting` | | They cannot be restored, and the worker leaves. |
+//! | `Claim` | `Reverting` | | Another process replaces a worker that has left or died. |
 //!
-//! A definition runs code as root. So machines run only the one that the cluster's *approval* names, whose *revision*
-//! grows with each change. Offering one needs a *ticket*: a secret file that proves write access to the node's data
-//! directory.
+//! The worker keeps a lease with `Renew`. If that runs out, the leader goes on alone: it judges a release that was
+//! started already, and fails the operation in an earlier phase.
 //!
 //! The Raft log stores most of these types, so the order of their fields and variants is part of its format. Their doc
-//! comments are the text of the API's reference, so notes for developers on them are plain comments.
+//! comments are the text of the API's reference.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -32,6 +42,7 @@ use crate::report::applications::TEXT_BYTES_MAX;
 /// A worker that has been silent for this long loses its operation.
 pub const WORKER_LEASE_MS: u64 = 10_000;
 
+// The phases in the first table above. `Paused` and `Changing` speak of the application, and the later ones of the release.
 /// How far an operation is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
@@ -45,7 +56,6 @@ pub enum OperationPhase {
     /// The new release starts, and clients wait for its first passed check.
     Trial,
     /// It has passed that check, and the worker compares it with the original.
-    // Only an addition has this phase. The *original* is the application as it ran before `litefs-py app add`.
     Verifying,
     /// Its data are being brought back.
     Reverting,
@@ -70,6 +80,7 @@ pub struct OperationStatus {
     pub fetched: Vec<String>,
     // Where the data from before the operation were saved. It is `None` until then, and if they were not saved.
     pub before: Option<Before>,
+    // The `why` of the last `GiveUp`, or another reason why the saved data cannot be restored.
     /// Why it cannot be taken back at present. The application stays down meanwhile.
     pub trouble: Option<String>,
 }
@@ -85,7 +96,7 @@ pub enum Before {
     /// In a copy on the machine where the operation began.
     Copy,
     /// At their usual paths, because the application is being added.
-    // An addition copies the application's files onto the mount, and leaves the originals where they were.
+    // An addition copies the application's files onto the mount, and leaves the originals in place.
     Original,
 }
 
@@ -94,11 +105,12 @@ pub enum Before {
 pub struct Offer {
     // The id of the definition.
     pub definition: String,
+    // A description of the definition's images, units or command, for people.
     /// See [`Release::software`].
     pub software: String,
+    // Whether the new release runs other software, which may migrate the data as soon as it starts.
     /// The node sets this in every offer, because any release may change the data. Only the log of version 0.5 has offers
     /// without it.
-    // It says that the new release may change the data, because it runs other software.
     pub changes_software: bool,
 }
 
@@ -106,11 +118,11 @@ pub struct Offer {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OperationAction {
-    // Begins an operation, and makes the sender its worker.
     Begin {
         kind: ReleaseKind,
+        // Machines run only the definition that root has *approved*, and each approval has the next *revision*. The leader
+        // refuses to begin if there has been another one since the worker made its plan.
         /// The revision of the approval on which the plan rests. A restore rests on none.
-        // The leader refuses to begin if another revision has been approved since the worker made its plan.
         revision: Option<u64>,
         /// What the application runs now, in case it has no history yet.
         software: String,
@@ -121,39 +133,37 @@ pub enum OperationAction {
     Expire {
         kept_from: u64,
     },
+    // A definition runs code as root. So its sender must show a *ticket*, a secret file that proves write access to the
+    // node's data directory.
     /// This needs a ticket.
-    // It proposes the new definition, which takes effect only with `Try` or `Roll`.
     Offer(Offer),
     /// This machine has fetched the images of the offered definition, or has tried to.
     Fetched,
     /// Stops the application. The answer waits for that.
     Pause,
-    // The data from before the operation were saved at this place. `SaveState` also names their state.
     Save(Before),
     /// The worker begins to change the data, perhaps by setting them back to a time.
     Change {
+        // That time, in milliseconds since 1970.
         from_ms: Option<i64>,
     },
     /// Puts the new release into effect, and starts it.
     Try,
     /// Lets the clients in, after the worker's own comparison.
-    // This ends the phase `Verifying`.
     Confirm,
     /// The worker gives up, and has not changed the data.
     Cancel {
         why: String,
     },
-    // The operation has failed. Unlike after `Cancel`, the data may have been changed, and are then restored.
+    // The worker may have changed the data, unlike with `Cancel`.
     Fail {
         why: String,
     },
     /// Makes this process the worker of an operation whose data have to be brought back.
-    // The earlier worker has died or given up, and the operation is in the phase `Reverting`.
     Claim,
-    // The worker has brought the data back.
+    // The worker has restored the saved data.
     Reverted,
     /// The worker cannot bring the data back.
-    // The operation stays in the phase `Reverting`, without a worker, and `why` becomes `OperationStatus::trouble`.
     GiveUp {
         why: String,
     },
@@ -163,7 +173,6 @@ pub enum OperationAction {
         state: SavedState,
     },
     /// Puts the new release into effect without a stop. It names the restore point that was made, if there is a backup.
-    // It takes the place of steps 2 to 4 for an application that runs on every machine, and leads to the phase `Rolling`.
     Roll {
         before: Option<Before>,
         state: Option<SavedState>,
@@ -196,7 +205,7 @@ impl OperationAction {
     }
 }
 
-// An action, with the worker that sends it.
+// An action, with the process that sends it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct OperationRequest {
     /// A random number that tells this process from others.

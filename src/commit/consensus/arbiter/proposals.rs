@@ -6,6 +6,9 @@
 //! proposer dies, the proposal is *orphaned*, and the leader proposes [`Command::Abandon`] in its place. If the
 //! transaction is in the log already, it comes before the abandon entry, and so still counts. Otherwise the log refuses
 //! it from then on.
+//!
+//! The arbiter's field `leading` has the `table` of locks and the proposals in flight. It exists only once this leader
+//! has applied the first entry of its term. A step of the table returns grants and recalls, which `perform` sends.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -45,6 +48,7 @@ impl Arbiter {
     /// Raft did not accept the command.
     pub async fn propose(&self, term: u64, command: Command) -> Result<(), GroupError> {
         let id = command.id();
+        // Only a command with one transaction is tracked. The log still refuses a stale base after any other.
         if let Some(commit) = command.single_commit() {
             self.proposal_started(term, id, &commit.database);
         }
@@ -138,7 +142,8 @@ impl Arbiter {
         }
     }
 
-    /// Lists the proposals that are orphaned now. Returns `None` if this node no longer leads `term`.
+    /// Lists the proposals that are orphaned now, or restarts all timeouts if there is no quorum. Returns `None` if this
+    /// node no longer leads `term`.
     pub(super) fn orphaned_proposals(&self, term: u64) -> Option<Vec<TransactionId>> {
         let now = self.clock.now();
         let has_quorum = self.group.time_without_quorum_contact() < SILENCE_MAX;

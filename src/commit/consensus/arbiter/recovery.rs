@@ -1,14 +1,18 @@
 //! How the [`Arbiter`], the leader's keeper of the cluster-wide write locks, finds out who holds them after a failure.
 //!
-//! The table of locks is only in the leader's memory, and a holder can disappear. There are three cases:
+//! The table of locks is only in the leader's memory, and a holder can disappear. There are four cases:
 //!
 //! | Event | Method | What happens to the locks |
 //! |---|---|---|
 //! | This node is elected | [`Arbiter::begin_term`] | All nodes *report* the locks that they hold, before any is granted. |
 //! | A node's daemon ends | [`Arbiter::handle_daemon_exit`] | They are kept for a short time, because the next daemon can continue the open transactions. That daemon reports which it needs ([`Arbiter::node_returned`]). |
+//! | The leader's own daemon ends, and this node is elected | [`Arbiter::keep_for_previous_leader`] | Those that it probably held are kept in the same way. |
 //! | A node stays silent | [`Arbiter::handle_unreachable_node`] | They are freed at once. |
 //!
 //! A wrong guess loses no data, because the log refuses a transaction that is based on a stale state.
+//!
+//! The table also passes no lock on while a proposal for its database is undecided. So the proposals of a node that is
+//! gone are *orphaned*, and the leader abandons them ([`super::proposals`]).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -49,11 +53,12 @@ impl Arbiter {
         let mut table = WriteLocks::new(term, members, now + REPORTS_WAIT);
         // The table has to know which nodes are restarting, to give their next daemons time to report.
         for (node, exited_at) in &*self.exited_at.lock() {
-            table.handle_daemon_exit(*exited_at, *node, self.return_time(*node));
+            table.handle_daemon_exit(*exited_at, *node, self.restart_grace(*node));
         }
         let own_locks = self.local_holder.upgrade().map_or_default(|holder| holder.held(term));
         let actions = {
             let mut leading = self.leading.lock();
+            // Proposals may have reached this leader before it had a table. They keep their locks from moving on too.
             let proposals = self.take_early_proposals(term, now);
             for proposal in proposals.values() {
                 table.proposal_started(&proposal.database);
@@ -73,7 +78,7 @@ impl Arbiter {
         }
     }
 
-    /// Asks a node which locks it holds from earlier leaders, and tells the table.
+    /// Asks a node for its report of the locks that it holds from earlier leaders, and tells the table.
     async fn collect_held_locks(&self, term: u64, node: NodeId) {
         match HeldCall::call(&*self.group, node, &term, REPORT_TIMEOUT).await {
             Ok(locks) => self.handle_report(term, node, locks, ReportReason::NewTerm).await,
@@ -121,8 +126,8 @@ impl Arbiter {
     ///
     /// 1. A program on the leader A holds the lock, and node B waits for it.
     /// 2. A's daemon ends, and this node is elected.
-    /// 3. B tells this node that it was waiting, which calls this method. The lock stays with A until A's next daemon has
-    ///    reported, or its time is up.
+    /// 3. B tells this node that it was waiting, which calls this method. So somebody held the lock, and unless another
+    ///    node reports it, that was A. The lock stays with A until A's next daemon has reported, or its time is up.
     ///
     /// Returns false if this node does not lead `term`, or not yet.
     pub fn keep_for_previous_leader(
@@ -143,23 +148,24 @@ impl Arbiter {
         self.handle_departure(node, WriteLocks::handle_unreachable_node);
     }
 
-    /// Records that a node's daemon has ended. The node keeps its locks for its [`Self::return_time`], because the next
+    /// Records that a node's daemon has ended. The node keeps its locks for its [`Self::restart_grace`], because the next
     /// daemon may start soon.
     pub fn handle_daemon_exit(&self, node: NodeId) {
         self.exited_at.lock().entry(node).or_insert_with(|| self.clock.now());
-        let wait = self.return_time(node);
+        let wait = self.restart_grace(node);
         self.handle_departure(node, |table, now, node| table.handle_daemon_exit(now, node, wait));
     }
 
     /// Sets how long a node's locks are kept for its next daemon. Zero means that no daemon can resume its
     /// applications.
+    // RENAME set_return_time -> set_restart_grace
     pub fn set_return_time(&self, node: NodeId, time: Duration) {
-        self.return_times.lock().insert(node, time);
+        self.restart_graces.lock().insert(node, time);
     }
 
     /// How long the locks of this node are kept after its daemon has ended.
-    fn return_time(&self, node: NodeId) -> Duration {
-        self.return_times.lock().get(&node).copied().unwrap_or(CRASH_RESTART_GRACE)
+    fn restart_grace(&self, node: NodeId) -> Duration {
+        self.restart_graces.lock().get(&node).copied().unwrap_or(CRASH_RESTART_GRACE)
     }
 
     /// Records that a node is reachable again. If its previous daemon left locks behind, the next one is asked which of

@@ -28,7 +28,7 @@ use litefs_py_mesh::Call;
 /// The delay before a retry, when the leader did not accept a proposal.
 const DELAY_AFTER_ERROR: Duration = Duration::from_millis(20);
 
-/// A proposal that the leader accepted is repeated if it has no verdict after this long.
+/// A proposal is repeated after this long if the leader has taken it and there is no verdict, or if there is no leader.
 const DELAY_WITHOUT_VERDICT: Duration = Duration::from_secs(1);
 
 /// While no quorum answers, a proposal waits for one, but is repeated after this long. If the transaction is *staged*,
@@ -62,27 +62,34 @@ impl Proposer {
         limit: &WaitLimit,
         limit_reached: impl Future<Output = ()>,
     ) {
-        // This future sends `Event::TimedOut` to the caller when the limit is reached.
-        let mut times_out = pin!(limit_reached.map(|()| self.time_out(id)));
+        // When the limit is reached, this future sends `Event::TimedOut` to the caller. It is polled for as long as the
+        // caller waits.
+        let mut time_out_caller = pin!(limit_reached.map(|()| self.time_out(id)));
+
+        // First send the command.
         let end = tokio::select! {
             biased;
             end = self.send_until_decided(id, command, decided, || limit.may_propose()) => end,
-            () = &mut times_out => SendingEnd::TimedOut,
+            () = &mut time_out_caller => SendingEnd::TimedOut,
             () = self.until_stalled() => SendingEnd::Stalled,
         };
-        let abandon = Command::Abandon { id };
-        let may_always_send = || true;
-        let mut abandoning = pin!(self.send_until_decided(id, &abandon, decided, may_always_send));
-        match end {
+        let does_caller_wait = match end {
             SendingEnd::Decided => return,
-            SendingEnd::TimedOut => {}
-            // The caller still waits, and may time out while the abandon entry is on its way.
-            SendingEnd::LostLock | SendingEnd::Stalled => tokio::select! {
+            SendingEnd::TimedOut => false,
+            SendingEnd::LostLock | SendingEnd::Stalled => true,
+        };
+
+        // Then send its abandonment, which needs no file lock.
+        let abandon = Command::Abandon { id };
+        let mut abandoning = pin!(self.send_until_decided(id, &abandon, decided, || true));
+        if does_caller_wait {
+            tokio::select! {
                 biased;
                 _decided = &mut abandoning => return,
-                () = times_out => {}
-            },
+                () = time_out_caller => {}
+            }
         }
+        // The caller has timed out, and the abandonment goes on without it.
         abandoning.await;
     }
 
@@ -100,17 +107,18 @@ impl Proposer {
         }
     }
 
-    /// Sends the command to the current leader, again and again, until there is a verdict or `may_send` returns false.
+    /// Sends the command to the current leader, again and again, until there is a verdict or its program has lost a file
+    /// lock.
     async fn send_until_decided(
         &self,
         id: TransactionId,
         command: &Command,
         decided: &Notify,
-        may_send: impl Fn() -> bool,
+        still_has_lock: impl Fn() -> bool,
     ) -> SendingEnd {
         let mut leadership = self.group.leadership();
         while self.undecided.lock().contains_key(&id) {
-            if !may_send() {
+            if !still_has_lock() {
                 return SendingEnd::LostLock;
             }
             // The file of a large transaction is removed after a while if no log entry names it, unless it is renewed.
@@ -161,6 +169,7 @@ impl Proposer {
         command: &Command,
     ) -> Result<(), GroupError> {
         if leader == self.group.own_id() {
+            // The leader's arbiter of the write locks has to know of each proposal, and passes it on to Raft.
             let arbiter = self.arbiter.get().and_then(Weak::upgrade);
             let arbiter = arbiter.ok_or(GroupError::Starting)?;
             return arbiter.propose(leadership.term, command.clone()).await;

@@ -1,8 +1,8 @@
 //! Keeps a new commit or sync from overtaking this node's earlier changes that no quorum has yet.
 //!
-//! Those changes are of two kinds. *Pending commits* are SQLite transactions that have returned under write-behind. A
-//! *record* describes one change of ordinary files, such as a rename. Both wait in the queue of their *epoch*, which is
-//! one run of an application on this node.
+//! Those changes are of two kinds. *Pending commits* are SQLite transactions that have returned before a quorum has them
+//! (write-behind). A *record* describes one change of ordinary files, such as a rename, and is kept in the record store.
+//! Both are sent by the queue of their *epoch*, which is one run of an application on this node.
 //!
 //! The path of the new change selects what has to go first. If it is in the directory of an application, that
 //! application's changes do. For any other path, all changes of the node do.
@@ -13,6 +13,9 @@
 //!   COMMIT can also take those records into its own log entry, which is accepted or refused as a whole. Without this,
 //!   one process renames a file, another commits its row, and only the row survives the loss of the machine. Or a file
 //!   survives without the row before it.
+//!
+//! A COMMIT may overtake records only if all of them are *deferrable*, as the name of a new file is until the file has
+//! its content.
 
 use std::sync::Arc;
 
@@ -37,6 +40,7 @@ impl PendingQueues {
             return None;
         }
         let applications = Arc::clone(&self.context.applications.borrow());
+        // Within an application's directory, only the queues with commits in that directory count.
         if let Some((_, application)) = applications.owner_of(path) {
             let directory = application.options.directory.as_bytes();
             queues.retain(|queue| {
@@ -60,6 +64,7 @@ impl PendingQueues {
     /// The uncommitted records that a change at this path must not overtake, each with its application's directory.
     fn records_with_directories(&self, path: &[u8]) -> Vec<(String, UncommittedRecords)> {
         let mut records = self.context.records().map_or_default(|store| store.uncommitted());
+        // Within an application's directory, only the records of that directory count.
         if !records.is_empty() && self.context.applications.borrow().owner_of(path).is_some() {
             records.retain(|(directory, _)| is_within(path, directory.as_bytes()));
         }
@@ -83,7 +88,8 @@ impl PendingQueues {
     /// does not wait for the announcement, because each node applies the batch before it shows the row in any case.
     ///
     /// # Errors
-    /// The records are too large, or belong to another application. The COMMIT has to wait until they are committed.
+    /// This is no failure. It returns records that cannot be taken along, because they are too large or belong to another
+    /// application. The COMMIT has to wait until they are committed by themselves.
     pub(crate) fn announce_batch_for_commit(
         &self,
         database: &DatabaseName,
@@ -120,10 +126,9 @@ impl PendingQueues {
     }
 }
 
-/// Whether a COMMIT must not overtake these records. It may if all of them are deferrable, as the name of a new file is
-/// until the file has its content. Only records that are not deferrable have an `age`.
 fn must_precede_commit(records: &UncommittedRecords) -> bool {
-    records.age.is_some()
+    let are_all_deferrable = records.age.is_none();
+    !are_all_deferrable
 }
 
 /// Waits for all futures, and says whether each has returned true.

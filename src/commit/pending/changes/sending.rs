@@ -10,6 +10,9 @@
 //!
 //! A record is *decided* when it needs no more sending. It is then committed, or it is in `lost+found` because the queue's
 //! *epoch*, this run of the application, has ended. Records have their own numbers (`i64`) from the [`RecordStore`].
+//!
+//! The `note_` and `mark_` methods of `state.pending` only keep its books. If no verdict comes for a while, the changes
+//! are synced to this node's disk ([`super::local_sync`]).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -59,10 +62,11 @@ impl PendingChanges {
             Some(store) if state.pending.may_send_records() => {
                 self.send_records_if_due(state, &*store, now)
             }
+            // Commits are pending, or records are on their way. A bundle is due only in the first case.
             Some(store) => self.send_bundle_if_due(state, &*store, now),
             // Just after the node's start, there is no record store yet. A bundle needs its records, so it is tried
             // again later.
-            None => state.pending.due(self.bytes_max()).map(|_| now + SEND_DELAY),
+            None => state.pending.bundle_due_at(self.bytes_max()).map(|_| now + SEND_DELAY),
         };
         let Some(due) = due else { return };
         if state.timer.is_none_or(|timer| due < timer) {
@@ -77,26 +81,25 @@ impl PendingChanges {
         }
     }
 
-    /// Sends the unsent commits with all records as a bundle, if that is due. Returns the time at which it will be due,
-    /// or `None` if no timer is needed.
+    /// Sends the unsent commits with all records as a bundle, if that is due. Otherwise returns the time since the node's
+    /// start at which it will be due. `None` means that no timer is needed: the bundle was sent, or there is none to send.
     fn send_bundle_if_due(
         self: &Arc<Self>,
         state: &mut State,
         store: &dyn RecordStore,
         now: Duration,
     ) -> Option<Duration> {
-        let due = state.pending.due(self.bytes_max())?;
+        let due = state.pending.bundle_due_at(self.bytes_max())?;
         if due > now {
             return Some(due);
         }
-        // This only marks the commits as sent. They are encoded and proposed on another thread below.
         state.pending.send(now);
         // A batch is all uncommitted records, in the form for the log. The queue's lock is held, so no change is added
-        // between the two calls, and the bundle has all changes up to one moment.
+        // between the two calls, and the bundle has all changes up to one moment. That is also why it has no size limit.
         let batch = store.announce_batch(self.epoch).map(|it| it.batch);
         if batch.is_none() {
             // No record is uncommitted, so nobody has to go on waiting for one.
-            state.pending.decide_wanted_records();
+            state.pending.note_no_records_left();
         }
         let (this, frames) = (Arc::clone(self), state.sent_frames());
         self.context
@@ -145,7 +148,7 @@ impl PendingChanges {
                 this.update(|State { pending, databases, sent_id, .. }| {
                     *sent_id = None;
                     pending.accept(this.now());
-                    pending.decide_records(last_record);
+                    pending.note_records_decided(last_record);
                     databases.retain(|name, _| pending.has_commits_of(name));
                 });
             }
@@ -186,30 +189,31 @@ impl PendingChanges {
     ) -> Option<Duration> {
         let Some(records) = self.uncommitted_records(store) else {
             // No record is uncommitted, so nobody has to go on waiting for one.
-            state.pending.decide_wanted_records();
+            state.pending.note_no_records_left();
             return None;
         };
-        let due = state.pending.records_due(records, now)?;
+        let due = state.pending.records_due_at(records, now)?;
         if due > now {
             return Some(due);
         }
-        state.pending.send_records();
+        state.pending.note_records_sent();
         // Large records get no batch, and are written as an ordinary transaction at once.
         let batch =
             if records.bytes <= BATCH_BYTES_MAX { store.announce_batch(self.epoch) } else { None };
         let last_record = batch.as_ref().map_or(records.last_number, |it| it.batch.last_number);
         let this = Arc::clone(self);
         self.context.runtime.spawn(async move {
+            // The second branch never ends. It only syncs the records to disk for as long as the first one takes.
             let are_decided = tokio::select! {
                 biased;
                 are_decided = this.propose_or_fold_records(batch) => are_decided,
                 never = this.keep_syncing_records() => match never {},
             };
             if are_decided {
-                this.update(|state| state.pending.finish_records(last_record));
+                this.update(|state| state.pending.note_attempt_succeeded(last_record));
             } else {
                 // This wakes the waiting calls with a failure, and schedules a retry.
-                this.update(|state| state.pending.fail_records(this.now()));
+                this.update(|state| state.pending.note_attempt_failed(this.now()));
                 this.sync_records().await;
             }
         });

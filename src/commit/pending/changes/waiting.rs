@@ -1,15 +1,14 @@
-//! The waits for a quorum to take the changes of an application's write-behind queue ([`PendingChanges`]). Each wait also
-//! makes the queue send them sooner.
+//! Waits until the changes in an application's write-behind queue ([`PendingChanges`]) are *settled*, which means that a
+//! quorum has them. The application's supervisor holds its answers to clients back until then, in its [`OutputGate`].
 //!
-//! The queue gives each change a *change number*, and a change that a quorum has is *settled*. There are three kinds:
+//! The queue gives each change the next *change number*. [`PendingChanges::settle`] takes up to three steps, one for
+//! each kind of change:
 //!
-//! | Change | Wait |
-//! |---|---|
-//! | A SQLite commit. It is sent in a *bundle*, one log entry that takes the records along. | [`PendingChanges::flush_commits`] |
-//! | A *record*, which describes a change of ordinary files, and also has a *record number* | [`PendingChanges::flush_records`] |
-//! | A write to an open file. It stays in the file's *draft* until that is *published*, which turns it into a record or a transaction. | [`PendingChanges::publish_drafts`] |
+//! 1. Writes to an open file stay in the file's *draft*, on this node. `publish_drafts` turns them into the next kinds.
+//! 2. SQLite commits are sent as a *bundle*, one log entry that also takes the records along (`flush_commits`).
+//! 3. *Records*, which describe changes of ordinary files, are sent alone if no bundle has taken them (`flush_records`).
 //!
-//! [`PendingChanges::settle`] waits for all three. The [`OutputGate`] uses it to hold the application's answers back.
+//! `settle_logged` does steps 2 and 3. The two `flush_` methods are in [`super::flushing`].
 //!
 //! The queue serves one *epoch*, a period in which this node has the right (the *grant*) to run the application. After
 //! that, the log refuses its commits, and its records and drafts go to `lost+found`.
@@ -21,7 +20,7 @@ use futures::future::BoxFuture;
 use tokio::time::sleep;
 
 use super::PendingChanges;
-use litefs_py_logic::pending::{Progress, Waiter};
+use litefs_py_logic::pending::Waiter;
 use litefs_py_mesh::output_gate::OutputGate;
 
 /// The pause before the output gate tries again, after an attempt to settle the changes has failed.
@@ -49,27 +48,27 @@ impl PendingChanges {
     /// # Errors
     /// The changes cannot be committed now, or some of them are lost.
     pub async fn settle(self: &Arc<Self>, change_number: u64) -> Result<u64, Unsettled> {
-        let includes_draft_writes = self.state.lock().draft_writes.settled() < change_number;
-        if includes_draft_writes {
-            let newest_before_publishing = self.newest_change();
+        if self.state.lock().draft_writes.has_unsettled_up_to(change_number) {
+            // Only the writes so far are sure to be published. The application may add more meanwhile.
+            let last_published = self.newest_change();
             self.publish_drafts().await?;
             // Publishing has turned the writes into records with new change numbers, so the wait has to include those.
-            self.wait_for_log_up_to(self.newest_change()).await?;
-            self.update(|state| state.draft_writes.settle(newest_before_publishing));
+            self.settle_logged(self.newest_change()).await?;
+            self.update(|state| state.draft_writes.settle(last_published));
         } else {
-            self.wait_for_log_up_to(change_number).await?;
+            self.settle_logged(change_number).await?;
         }
         Ok(self.settled())
     }
 
-    /// Like [`Self::settle`], for all changes so far. It does not rely on the change numbers, so it also serves a
-    /// supervisor whose file of counters was removed.
+    /// Like [`Self::settle`], for all changes so far. This is for a caller whose change numbers mean nothing to this
+    /// queue, because the file through which it reads them was removed.
     ///
     /// # Errors
     /// As for [`Self::settle`].
     pub async fn settle_all(self: &Arc<Self>) -> Result<(), Unsettled> {
         self.publish_drafts().await?;
-        self.wait_for_log().await
+        self.settle_all_logged().await
     }
 
     /// Turns all writes to open files in the application's directory into records or transactions.
@@ -79,7 +78,7 @@ impl PendingChanges {
             _ => false,
         };
         // After the epoch's end, its drafts go to `lost+found`. Publishing then finds nothing to do and succeeds,
-        // although the writes are lost. So the epoch is checked first.
+        // although the writes are lost. So the end of the epoch takes precedence over the result.
         if self.context.has_ended(self.epoch) {
             Err(Unsettled::Lost)
         } else if is_published {
@@ -89,36 +88,36 @@ impl PendingChanges {
         }
     }
 
-    /// Sends the commits and records up to `change_number`, and returns when a quorum has them. Drafts are not
-    /// included.
-    async fn wait_for_log_up_to(self: &Arc<Self>, change_number: u64) -> Result<(), Unsettled> {
+    /// Settles the commits and records up to `change_number`. Usually one bundle is enough for that.
+    async fn settle_logged(self: &Arc<Self>, change_number: u64) -> Result<(), Unsettled> {
         let is_settled = || self.progress.borrow().changes_safe_up_to >= change_number;
-        // Usually one bundle settles everything, because it takes the records along.
         if !is_settled()
             && let Some(committed) = self.flush_commits(change_number, Waiter::Response)
         {
             committed.await;
         }
-        // Otherwise there are records without a bundle, or the bundle was refused. `wait_for_log` handles both.
-        if is_settled() { Ok(()) } else { self.wait_for_log().await }
+        // If there are records without a bundle, or the bundle was refused, the thorough way handles that.
+        if is_settled() { Ok(()) } else { self.settle_all_logged().await }
     }
 
-    /// Sends all commits and records so far, and returns when a quorum has them. Drafts are not included.
-    async fn wait_for_log(self: &Arc<Self>) -> Result<(), Unsettled> {
+    /// Settles all commits so far and then all records, and finds out why if that fails.
+    async fn settle_all_logged(self: &Arc<Self>) -> Result<(), Unsettled> {
         let newest_change = self.newest_change();
+        // Like a system call, this sends the bundle at once, without waiting for further commits.
         if let Some(committed) = self.flush_commits(newest_change, Waiter::SystemCall) {
             // A refusal is noticed below.
             committed.await;
         }
-        let store = self.context.records().ok_or(Unsettled::NotYet)?;
-        let records = self.uncommitted_records(&*store);
-        drop(store);
+        let records = {
+            let store = self.context.records().ok_or(Unsettled::NotYet)?;
+            self.uncommitted_records(&*store)
+        };
+        // A record is *decided* once it is committed or has gone to `lost+found`.
         let are_records_decided = match records {
             Some(records) => self.flush_records(records.last_number).await,
             None => true,
         };
-        // After the epoch's end, records also disappear by going to `lost+found`. So they are known to be committed
-        // only if the grant still exists.
+        // Decided records are known to be committed only if the grant still exists.
         if self.is_refused() || self.context.has_ended(self.epoch) {
             return Err(Unsettled::Lost);
         }
@@ -126,56 +125,18 @@ impl PendingChanges {
         if !are_records_decided || !self.context.is_granted(self.epoch) {
             return Err(Unsettled::NotYet);
         }
-        self.update(|state| state.pending.note_changes_safe(newest_change));
+        self.update(|state| state.pending.note_changes_settled(newest_change));
         Ok(())
-    }
-
-    /// Sends the commits up to `change_number` without the usual delay. The future says whether they were committed.
-    /// Returns `None` if none of them is pending.
-    ///
-    /// `waiter` decides how soon they go. For an `Operation`, such as a sync that may hold a lock, they go at once. For
-    /// an `Answer` that the output gate holds, the bundle may wait a moment for the commits of other clients.
-    pub(crate) fn flush_commits(
-        self: &Arc<Self>,
-        change_number: u64,
-        waiter: Waiter,
-    ) -> Option<BoxFuture<'static, bool>> {
-        // This is the change number of the last commit in the bundle that has to be accepted.
-        let last_commit = self.update(|state| state.pending.want(change_number, waiter))?;
-        let mut progress = self.progress.subscribe();
-        Some(Box::pin(async move {
-            let is_committed = |progress: &Progress| progress.commits_safe_up_to >= last_commit;
-            let outcome =
-                progress.wait_for(|progress| is_committed(progress) || progress.is_refused).await;
-            outcome.is_ok_and(|progress| is_committed(&progress))
-        }))
-    }
-
-    /// Sends the records up to `record_number` without the usual delay. The future returns true when they are
-    /// *decided*: committed, or moved to `lost+found`. It returns false when an attempt has failed, and they are sent
-    /// again later.
-    pub(crate) fn flush_records(self: &Arc<Self>, record_number: i64) -> BoxFuture<'static, bool> {
-        let earlier_failures = self.update(|state| {
-            state.pending.want_record(record_number);
-            state.pending.progress().record_failures
-        });
-        let mut progress = self.progress.subscribe();
-        Box::pin(async move {
-            let is_decided = |progress: &Progress| progress.records_decided_up_to >= record_number;
-            let is_over = |progress: &Progress| {
-                is_decided(progress) || progress.record_failures > earlier_failures
-            };
-            progress.wait_for(is_over).await.is_ok_and(|progress| is_decided(&progress))
-        })
     }
 }
 
 impl OutputGate for PendingChanges {
-    /// The number of the newest change.
+    /// The number of the newest change that the application has made.
     fn made(&self) -> u64 {
         self.newest_change()
     }
 
+    /// The number up to which all changes are settled.
     fn settled(&self) -> u64 {
         self.state.lock().settled()
     }

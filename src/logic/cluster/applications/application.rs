@@ -2,8 +2,8 @@
 //!
 //! On each machine, a *guard* process supervises the application, and may start an *instance* (the application's
 //! processes) only while its node has the [`Grant`]. That node is the *holder*, and no other may write the directory.
-//! If the holder falls silent, its grant expires. Its instance may still be running, so its writes are *blocked* until
-//! its guard confirms that the instance is gone.
+//! While nobody has the grant, every node may. But if the holder falls silent and its grant expires, its instance may
+//! still be running, so its writes are *blocked* until its guard confirms that the instance is gone.
 //!
 //! An application can also run on every machine at once. Each node then has a grant of its own in [`Instances`], all of
 //! them may write, and "the holder" is the one that has the floating IP address.
@@ -97,6 +97,7 @@ pub struct Application {
     /// numbers its transactions in increasing order, so earlier ones may stem from an earlier grant. The value is
     /// `None` while the node's writes are blocked.
     pub(super) first_transactions: BTreeMap<NodeId, Option<TransactionId>>,
+    /// How many grants the application has had.
     #[serde(rename = "grants")]
     pub grant_count: u64,
     /// The index of the last log entry that changed the application.
@@ -186,12 +187,14 @@ impl Application {
     }
 
     /// Whether the holder has to stop its instance and give up its grant.
+    // RENAME is_ending -> must_give_up_grant
     pub fn is_ending(&self) -> bool {
         self.goal != Goal::Run || self.planned_move.is_some()
     }
 
-    /// Whether this node has to stop its instance and give up its grant. This differs from [`Self::is_ending`] only if
-    /// the application runs on every machine.
+    /// Whether this node has to stop its instance and give up its grant. This differs from [`Self::must_give_up_grant`] only
+    /// if the application runs on every machine.
+    // RENAME is_ending_on -> must_give_up_grant_on
     pub fn is_ending_on(&self, node: NodeId) -> bool {
         match self.instance_on(node) {
             Some(instance) if instance.goal != InstanceGoal::Run => true,
@@ -238,6 +241,7 @@ impl Application {
     pub(super) fn check_candidate(&self, node: NodeId) -> Result<(), Conflict> {
         match &self.instances {
             Some(instances) if instances.ready().any(|ready| ready == node) => Ok(()),
+            // To the operator, a node whose instance is not ready is the same as one without a guard.
             Some(_) => Err(Conflict::NoGuard),
             None => self.check_version(node),
         }

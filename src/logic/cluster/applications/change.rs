@@ -8,9 +8,12 @@
 //!
 //! 1. `Configure` creates it, and `Join` lists each machine's guard as able to run it.
 //! 2. `Grant` lets one node start it, and `Ready` lets clients in.
-//! 3. `Move` or `Stop` asks the holder to stop its instance. The holder then gives up the grant with `Release`.
+//! 3. `Move` or `Stop` asks the holder to stop its instance. The holder then sends `GiveUpGrant`.
 //! 4. If the holder falls silent instead, `Expire` ends its grant. Its instance may still be running, so the node's
-//!    writes to the directory are blocked until its guard confirms that the instance is gone (`Unfence`).
+//!    writes to the directory are blocked until its guard confirms that the instance is gone (`UnblockWrites`).
+//!
+//! For each node, an application's `first_transactions` has the id from which its writes are accepted, or `None` while
+//! they are blocked.
 //!
 //! An *operation* is an update, rollback or restore that is under way. It belongs to the application's *history* of
 //! releases, and [`super::steps`] applies its entries.
@@ -43,10 +46,13 @@ pub enum Step {
     /// node may write from that transaction on.
     Grant(TransactionId),
     /// The instance of an expired grant is gone, so its node may write again. The id is as in `Grant`.
-    Unfence(TransactionId),
+    #[serde(rename = "Unfence")]
+    UnblockWrites(TransactionId),
     /// The holder's instance has become ready for clients, or has stopped being so.
     Ready(bool),
     /// The holder gives the grant up. Its processes and the floating IP address are gone.
+    #[serde(rename = "Release")]
+    // RENAME Release -> GiveUpGrant
     Release { failure: Option<String> },
     /// The holder has not renewed its grant. Its instance may still exist, so its node's writes are blocked.
     Expire,
@@ -56,9 +62,9 @@ pub enum Step {
     ClearFailures,
     /// An operator stops the application.
     Stop,
-    /// Lets the application run again. `reset_version` also allows versions older than the last one that ran.
+    /// Lets the application run again. With `reset_version`, it may run in an older version than the last one that ran.
     Start { reset_version: bool },
-    /// See [`Goal::GiveUp`].
+    /// The leader stops retrying a failing application. Only the log of litefs-py 0.2 has this.
     GiveUp,
     /// Removes the application from the state.
     Forget,
@@ -90,7 +96,7 @@ impl ApplicationChange {
         }
     }
 
-    /// Returns the version that the cluster must have, so that every member can read this change.
+    /// Returns the version of the formats that the cluster must have, so that every member can read this change.
     pub(in crate::cluster) fn needed_version(&self) -> ClusterVersion {
         match self {
             Self::Step { step: Step::EveryMachine(_) | Step::Instance(..), .. }
@@ -195,8 +201,9 @@ impl Applications {
         if history.releases.iter().any(Release::has_taken_effect) {
             self.histories.remove(name);
         } else {
-            // The history records only a failed attempt to add the application. The machine that made the attempt may
-            // still need it, to restart the installation that it had stopped.
+            // The history records only a failed attempt to add the application. The machine that made the attempt has stopped
+            // the application's earlier installation, and may still need the history to restart that. Guards whose definition
+            // is older than `revision` may not run, so 0 admits them all again.
             history.revision = 0;
         }
     }
@@ -220,7 +227,7 @@ impl Application {
                 });
                 self.record_grant(*first_transaction);
             }
-            Step::Unfence(first_transaction) => {
+            Step::UnblockWrites(first_transaction) => {
                 self.first_transactions.insert(first_transaction.node, Some(*first_transaction));
             }
             Step::Ready(is_ready) => {

@@ -56,7 +56,7 @@ impl History {
     }
 
     /// Drops the releases whose numbers are below `kept_from`, but never the present one.
-    pub(super) fn expire(&mut self, kept_from: u64) {
+    pub(super) fn prune(&mut self, kept_from: u64) {
         let kept_from = self.present().map_or(kept_from, |present| present.number.min(kept_from));
         self.releases.retain(|release| release.number >= kept_from);
     }

@@ -37,7 +37,7 @@ pub enum InstanceGoal {
     /// The instance has to answer its open requests and stop. Its guard then gives up the grant.
     Stop,
     /// Like `Stop`, but the instance must not get another client. Its definition has been replaced for all machines at
-    /// once, as happens when a release fails its first health check.
+    /// once, as an update without turns does, or the undoing of one.
     Reject,
 }
 
@@ -50,7 +50,7 @@ pub struct Instance {
     pub goal: InstanceGoal,
 }
 
-/// The instances of one application.
+/// The state that only an application on every machine has: its instances, and which of them have special roles.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Instances {
     pub by_node: BTreeMap<NodeId, Instance>,
@@ -75,9 +75,10 @@ pub enum InstanceStep {
     },
     /// The guard has stopped its instance, and starts one of this definition under the same grant.
     Redefine(Option<String>),
-    /// The instance passes its health check, and serves clients. It has the number of the release that this proves, or
-    /// [`Self::NO_RELEASE`] if the instance is outdated, or its release is proven already.
+    /// The instance passes its health check, and serves clients.
     Ready {
+        /// The number of the release that this proves. It is [`InstanceStep::NO_RELEASE`] if the instance is outdated, or
+        /// its release is proven already.
         #[serde(rename = "release")]
         proven_release: u64,
     },
@@ -146,6 +147,7 @@ impl Application {
                     instance.definition.clone_from(definition);
                     instance.grant.is_ready = false;
                 });
+                // The machine's version of the application becomes the oldest one that may run from now on.
                 self.note_version_of(node);
             }
             InstanceStep::Ready { proven_release } => {
@@ -173,7 +175,8 @@ impl Application {
             InstanceStep::EndTurn => instances.turn = None,
         }
         if becomes_active {
-            // If a move of the active role was planned, it is complete.
+            // If a move of the active role was planned, it is complete. A *pinned* role stays here, and does not return to the
+            // application's preferred node.
             let is_pinned = self.would_be_pinned_on(node);
             self.planned_move = None;
             instances.update(node, |instance| instance.grant.is_pinned = is_pinned);
@@ -198,7 +201,7 @@ impl Applications {
     }
 
     /// Whether this instance has the definition that all are meant to have.
-    pub(super) fn is_up_to_date(&self, name: &str, instance: &Instance) -> bool {
+    pub(super) fn runs_current_definition(&self, name: &str, instance: &Instance) -> bool {
         self.is_current_definition(name, instance.definition.as_ref())
     }
 
@@ -206,13 +209,15 @@ impl Applications {
     /// instance of it may start then.
     pub(super) fn unproven_release(&self, name: &str) -> Option<&Release> {
         let proven = self.get(name)?.instances.as_ref()?.proven_release;
+        // The approved release is the one that the machines are meant to run. If its update has ended with `Passed`, an
+        // instance of it has been ready.
         let release = self.history(name)?.approved_release()?;
         (release.outcome != ReleaseOutcome::Passed && release.number > proven).then_some(release)
     }
 
     /// Whether the next instance has to run the release command first. A rollback runs none, because the command of an
     /// earlier release may refuse the schema of a later one.
-    pub(super) fn awaits_release_command(&self, name: &str) -> bool {
+    pub(super) fn is_release_command_due(&self, name: &str) -> bool {
         self.unproven_release(name).is_some_and(|release| release.kind != ReleaseKind::Rollback)
     }
 
@@ -234,7 +239,8 @@ impl Applications {
                 None if self.drained().contains(node) => ApplicationState::Stopped,
                 None => ApplicationState::Waiting,
             };
-            let is_outdated = instance.is_some_and(|instance| !self.is_up_to_date(name, instance));
+            let is_outdated =
+                instance.is_some_and(|instance| !self.runs_current_definition(name, instance));
             let epoch = instance.map(|instance| instance.grant.epoch);
             (*node, InstanceStatus { state, epoch, is_outdated })
         };
@@ -242,17 +248,5 @@ impl Applications {
         let nodes =
             application.guards.keys().chain(instances.by_node.keys()).chain(&instances.turn);
         Some(nodes.map(status).collect())
-    }
-
-    /// Returns the instances of all applications that run on every machine, for encoding the state.
-    pub(in crate::cluster) fn all_instances(&self) -> BTreeMap<&String, &Instances> {
-        self.all().filter_map(|(name, app)| Some((name, app.instances.as_ref()?))).collect()
-    }
-
-    /// Restores the result of [`Self::all_instances`] when the state is decoded.
-    pub(in crate::cluster) fn set_instances(&mut self, mut all: BTreeMap<String, Instances>) {
-        for (name, application) in &mut self.by_name {
-            application.instances = all.remove(name);
-        }
     }
 }

@@ -7,7 +7,8 @@
 //! 1. `Preparing`: the application still runs.
 //! 2. `Paused`: the application stops, and the worker saves its data.
 //! 3. `Changing`: the worker changes the data, if the operation is meant to.
-//! 4. `Trial`: the new release starts, but clients wait until it has passed its first health check.
+//! 4. `Trial`: the new release is *approved* for running and starts, but clients wait until it has passed its first
+//!    health check.
 //! 5. `Verifying`: after an addition, the worker compares the application with the *original*, the installation that
 //!    the cluster has taken over.
 //!
@@ -137,13 +138,14 @@ pub struct Operation {
     pub(super) earlier_definition: Option<String>,
     /// The highest version of the application that had run before the operation.
     pub(super) earlier_version: Option<String>,
-    /// How often a machine had been given the right to run the application when the new release was approved. From the
-    /// count since then, the leader sees that a release keeps losing its machines.
+    /// The application's count of grants (rights of a machine to run it) when the new release was approved. The leader
+    /// fails a release that needs too many further ones, because its machines keep losing them.
     #[serde(rename = "earlier_grants")]
     pub(super) grant_count_at_approval: u64,
 }
 
 impl Operation {
+    /// Begins an operation. `release` still has the application's present definition, until the worker offers another.
     pub(super) fn new(release: Release, worker: Worker) -> Self {
         Self {
             earlier_definition: release.definition.clone(),
@@ -232,8 +234,9 @@ impl Operation {
 
     /// The new release has not been started, so only the worker can have changed the data.
     fn revert_scope_before_trial(&self) -> RevertScope {
-        // Setting the data back to a time leaves a mixture of old and new files if it stops halfway. The worker of an
-        // update only adds directories to the data, so the earlier release can run even if nothing was saved.
+        // A rollback or a restore sets the data back to an earlier time, which leaves a mixture of old and new files if it
+        // stops halfway. That needs a restore even if nothing was saved, and the operation is then stuck. The worker of an
+        // update only adds directories, so without saved data the earlier release can run on them as they are.
         let sets_data_back = self.release.data_from_ms.is_some();
         let needs_restore = match self.data_state {
             DataState::Untouched => false,

@@ -2,7 +2,8 @@
 //!
 //! Each machine has a *guard* for each application, a process that supervises the *instance* (the application's
 //! processes) there. A guard may run its instance only while the Raft log gives its node a *grant*. The index of that
-//! log entry is the grant's *epoch*. The guard with the grant is the *holder*, and the others are *standbys*.
+//! log entry is the grant's *epoch*. The guard with the grant is the *holder*, and the others are *standbys*. A grant
+//! lasts for the application's *lease* time, which each report of the holder renews.
 //!
 //! The [`Scheduler`] decides on grants from the guards' reports, which come twice a second, and from the time. It never
 //! changes the replicated state: it returns changes, which the caller proposes in this leader's term alone. Each leader
@@ -19,12 +20,13 @@
 //! | [`placement`] | Which node is best for an application, and when it moves there |
 //! | [`ties`] | How applications that must share a machine stay together |
 //! | [`every_machine`], [`turns`] | What differs for an application that has an instance on each machine |
+//! | [`super::trials`] | When an *operation* (an update, rollback or restore) times out |
 //!
 //! # Rules
 //!
-//! - **A grant moves only after its lease.** Another node gets the grant only when the lease and [`LEASE_MARGIN`] have
-//!   passed since the last renewal. A new leader counts from its election. The wait is shorter only if the holder gives
-//!   the grant up. Without this, the old leader renews a grant, and the new one gives it away at once.
+//! - **A grant moves only after its lease,** unless the holder gives it up. Another node gets the grant only when the
+//!   lease and [`LEASE_MARGIN`] have passed since the last renewal. A new leader counts from its election. Otherwise the
+//!   old leader could renew a grant, and the new one give it away at once.
 //! - **Failed starts are retried for ever.** They back off and move to another machine. After two failures per machine,
 //!   the application is reported as failed. Without this, an application stays down after the cause has gone, or
 //!   circles through the cluster while nobody is told.
@@ -83,11 +85,12 @@ enum DiskHealth {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct LastReport {
     received_at: Duration,
-    /// The time since which the guard has been available without interruption, and `has_fault` has had its value.
-    /// It is `None` while the guard is unavailable.
-    steady_since: Option<Duration>,
-    /// Whether the node's disk or its floating IP address is in trouble, which makes the machine a last resort.
+    /// Since when the guard has been available, or `None` while it is not. The time begins anew when `has_fault` changes.
+    /// The submodules measure their delays from it, such as the backoff after a failure.
+    available_since: Option<Duration>,
+    /// Whether the node's disk or its floating IP address is in trouble now, which makes the machine a last resort.
     has_fault: bool,
+    /// The disk's lasting state, as its own node has timed it. That decides whether an application leaves the machine.
     disk: DiskHealth,
 }
 
@@ -115,11 +118,11 @@ pub struct Scheduler {
     data_outside_mount: BTreeMap<String, String>,
     /// For each application that runs on every machine, since when the machine that is replacing its instance has been
     /// without one.
-    replacement_pending_since: BTreeMap<String, Duration>,
+    vacant_since: BTreeMap<String, Duration>,
     /// Which applications must share a machine.
     ties: Ties,
-    /// The timeouts of the *operations*, which are the updates, rollbacks and restores that are under way.
-    trials: Trials,
+    /// The timeouts of the operations, including the leases of their *workers*, the processes that carry them out.
+    operation_timers: Trials,
 }
 
 /// Wraps a step in a change that the log accepts only if the application is still as it is now.
@@ -144,9 +147,9 @@ impl Scheduler {
             grant_periods: BTreeMap::new(),
             expired: BTreeSet::new(),
             data_outside_mount: BTreeMap::new(),
-            replacement_pending_since: BTreeMap::new(),
+            vacant_since: BTreeMap::new(),
             ties: Ties::default(),
-            trials: Trials::default(),
+            operation_timers: Trials::default(),
         }
     }
 
@@ -158,7 +161,7 @@ impl Scheduler {
     /// Renews the lease of the process that carries out an operation. Returns whether it keeps that lease, provided
     /// that a quorum confirms this leader afterwards.
     pub fn renew_worker_lease(&mut self, now: Duration, name: &str, worker: Worker) -> bool {
-        self.trials.renew(now, name, worker)
+        self.operation_timers.renew(now, name, worker)
     }
 
     /// Remembers a guard's report.
@@ -168,8 +171,8 @@ impl Scheduler {
         let continued = self.last_report(&report.name, report.node).filter(|last| {
             now.saturating_sub(last.received_at) <= REPORT_AGE_MAX && last.has_fault == has_fault
         });
-        let since = continued.and_then(|last| last.steady_since).unwrap_or(now);
-        let steady_since = (availability == Availability::Available).then_some(since);
+        let since = continued.and_then(|last| last.available_since).unwrap_or(now);
+        let available_since = (availability == Availability::Available).then_some(since);
         let disk = if Duration::from_millis(report.disk_steady_ms) < FAULT_DELAY {
             DiskHealth::RecentlyChanged
         } else if report.has_disk_fault {
@@ -179,7 +182,7 @@ impl Scheduler {
         };
         self.last_reports.insert(
             (report.name.clone(), report.node),
-            LastReport { received_at: now, steady_since, has_fault, disk },
+            LastReport { received_at: now, available_since, has_fault, disk },
         );
     }
 
@@ -207,7 +210,7 @@ impl Scheduler {
     /// guard until it has had time to report.
     fn is_available(&self, now: Duration, name: &str, node: NodeId) -> bool {
         self.silence(now, name, node) <= REPORT_AGE_MAX
-            && self.last_report(name, node).is_none_or(|report| report.steady_since.is_some())
+            && self.last_report(name, node).is_none_or(|report| report.available_since.is_some())
     }
 
     /// Whether this node's guard has been silent for longer than an instance can outlive its last renewal.
@@ -217,7 +220,7 @@ impl Scheduler {
     }
 
     /// Returns how long the application's grant, or the lack of one, has been unchanged, and records any change.
-    fn track_grant_age(
+    fn track_time_since_grant_change(
         &mut self,
         now: Duration,
         name: &str,

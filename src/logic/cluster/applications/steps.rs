@@ -9,6 +9,9 @@
 //! This file decides which step is permitted in which phase. [`progress`] carries out the steps of an operation that
 //! goes well, and [`failure`] undoes one that does not.
 //!
+//! In the tables, the steps of the leader and the operator are variants of [`OperationStep`]. All others are an
+//! [`OperationAction`] within `OperationStep::Request`. `Fail` exists in both forms, and `Renew` only renews a lease.
+//!
 //! # An update that succeeds
 //!
 //! | Step | New phase | What happens |
@@ -21,7 +24,7 @@
 //! | `Change` | `Changing` | The worker begins to change the data. An update that changes none skips this. |
 //! | `Try` | `Trial` | The new definition is approved and started, but clients still wait. |
 //! | `RaiseExposure` | | The leader records whether clients can reach the new release nevertheless. |
-//! | `Pass` | (ended) | The release has passed its first health check, and clients are let in. |
+//! | `Pass` | (ended) | The leader has seen the release pass its first health check, and clients are let in. |
 //!
 //! There are two other paths. When an application is first added, `Pass` leads to `Verifying`: the worker compares it
 //! with the installation that it replaces, and sends `Confirm`. And for an application that runs on every machine,
@@ -165,7 +168,9 @@ impl Transition<'_> {
                 operation.exposure = operation.exposure.max(*exposure);
                 Ok(Some(operation))
             }
-            (OperationStep::Pass, Trial | Verifying | Rolling) => Ok(self.pass(operation)),
+            (OperationStep::Pass, Trial | Verifying | Rolling) => {
+                Ok(self.on_check_passed(operation))
+            }
             (OperationStep::Fail { why }, Trial | Verifying | Rolling) => {
                 Ok(self.fail(operation, why))
             }
@@ -234,7 +239,7 @@ impl Transition<'_> {
             | (Action::Fail { .. } | Action::Cancel { .. }, Reverting) => {}
 
             // The steps towards success.
-            (Action::Expire { kept_from }, Preparing) => self.history.expire(*kept_from),
+            (Action::Expire { kept_from }, Preparing) => self.history.prune(*kept_from),
             (Action::Offer(offer), Preparing | Paused)
                 if operation.release.kind != ReleaseKind::Restore =>
             {
@@ -243,13 +248,13 @@ impl Transition<'_> {
                 operation.offer = Some(offer.clone());
             }
             (Action::Pause, Preparing) => self.pause(&mut operation),
-            (Action::Roll { before, state }, Preparing) => {
+            (Action::Roll { before: saved_in, state }, Preparing) => {
                 self.begin_rolling(&mut operation)?;
-                self.record_saved_data(&mut operation, *before, state.as_ref());
+                self.record_saved_data(&mut operation, *saved_in, state.as_ref());
             }
-            (Action::Save(before), Paused) => self.save(&mut operation, *before, None),
-            (Action::SaveState { before, state }, Paused) => {
-                self.save(&mut operation, *before, Some(state));
+            (Action::Save(saved_in), Paused) => self.note_saved(&mut operation, *saved_in, None),
+            (Action::SaveState { before: saved_in, state: checksums }, Paused) => {
+                self.note_saved(&mut operation, *saved_in, Some(checksums));
             }
             (Action::Change { from_ms }, Paused | Changing) => {
                 self.begin_changing(&mut operation, *from_ms);
@@ -270,6 +275,7 @@ impl Transition<'_> {
             }
             (Action::Fail { why }, _) => return Ok(self.fail(operation, why)),
             (Action::Reverted, Reverting) => {
+                // The earlier release starts again, unless the failed update has overwritten its program.
                 self.unpause_or_halt(&operation);
                 self.end(operation, ReleaseOutcome::TakenBack);
                 return Ok(None);

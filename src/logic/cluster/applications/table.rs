@@ -1,18 +1,21 @@
 //! All applications in the replicated state, and the questions that the leader and the state machine ask about them.
 //!
-//! Each [`Application`] owns a directory of the mount. A node may run the application only while it has the *grant*,
-//! whose number is the *epoch*. That node is the *holder*, and its *guard* process supervises the *instance* (the
-//! application's processes). The state machine asks [`Applications::admits`] whether a transaction may change a
-//! database.
+//! Each [`Application`] owns a directory of the mount. On each machine, a *guard* process supervises it, and may run an
+//! *instance* of it only while its node has a *grant*. A grant is known by its *epoch*, the index of the log entry that
+//! made it, which is therefore unique among all applications. There are two kinds of applications:
 //!
-//! An [`Operation`] is an update, rollback or restore that is under way. It adds a release to the application's
+//! - A *single-machine* application has at most one grant, [`Application::grant`]. Only that node, the *holder*, may
+//!   write the directory.
+//! - An *every-machine* application has a grant for each instance, in [`Application::instances`]. All nodes may write.
+//!
+//! An [`Operation`] is an addition, update, rollback or restore that is under way. It belongs to the application's
 //! [`History`], and may approve a new *definition* of what the guards run. Each approval has the next *revision*.
 //!
 //! # Rules
 //!
-//! - **Only the present grant writes.** A transaction in an application's directory is accepted only from the node that
-//!   has the grant, and only if it was made under that grant. Without this, a machine that was paused wakes up, and
-//!   commits what its instance has computed from old data.
+//! - **Only the present grant writes** ([`Applications::admits`]). A transaction in an application's directory is
+//!   accepted only from the node that has the grant, and only if it was made under that grant. Without this, a machine
+//!   that was paused wakes up, and commits what its instance has computed from old data.
 //!
 //! The order of the fields in this file is part of the format of the state.
 
@@ -24,7 +27,7 @@ use super::{
     Application, ApplicationChange, Conflict, History, InstanceGoal, Operation, OperationStep,
 };
 use litefs_py_base::applications::{APPLICATIONS_MAX, ApplicationOptions, is_within};
-use litefs_py_base::releases::{OperationPhase, SavedState};
+use litefs_py_base::releases::OperationPhase;
 use litefs_py_base::{NodeId, TransactionId};
 
 /// All applications of the cluster with their histories, and the drained nodes.
@@ -33,29 +36,9 @@ pub struct Applications {
     pub(super) by_name: BTreeMap<String, Application>,
     /// The nodes that an operator has drained for maintenance. They get a grant only as the last resort.
     pub(super) drained: BTreeSet<NodeId>,
-    /// Only [`with_histories`] stores them, because the earlier formats of the state have none.
+    /// [`super::encoding`] stores them, because the earlier formats of the state have none.
     #[serde(skip)]
     pub(super) histories: BTreeMap<String, History>,
-}
-
-/// Serialises [`Applications`] together with their histories, as the present format of the state does.
-pub(in crate::cluster) mod with_histories {
-    use std::sync::Arc;
-
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    use super::Applications;
-
-    pub fn serialize<S: Serializer>(apps: &Applications, serializer: S) -> Result<S::Ok, S::Error> {
-        (apps, &apps.histories).serialize(serializer)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Arc<Applications>, D::Error> {
-        let (apps, histories) = <(Applications, _)>::deserialize(deserializer)?;
-        Ok(Arc::new(Applications { histories, ..apps }))
-    }
 }
 
 impl Applications {
@@ -75,22 +58,6 @@ impl Applications {
 
     pub fn history(&self, name: &str) -> Option<&History> {
         self.histories.get(name)
-    }
-
-    /// Returns [`History::saved`] for each application that has entries there, for encoding the cluster's state.
-    pub(in crate::cluster) fn saved_states(&self) -> BTreeMap<&String, &BTreeMap<u64, SavedState>> {
-        let all = self.histories.iter().map(|(name, history)| (name, &history.saved));
-        all.filter(|(_, saved)| !saved.is_empty()).collect()
-    }
-
-    /// Restores the result of [`Self::saved_states`] when the cluster's state is decoded.
-    pub(in crate::cluster) fn set_saved_states(
-        &mut self,
-        mut all: BTreeMap<String, BTreeMap<u64, SavedState>>,
-    ) {
-        for (name, history) in &mut self.histories {
-            history.saved = all.remove(name).unwrap_or_default();
-        }
     }
 
     pub fn operation(&self, name: &str) -> Option<&Operation> {
@@ -114,22 +81,29 @@ impl Applications {
         self.history(name).is_some_and(|history| revision.unwrap_or(0) < history.revision)
     }
 
-    /// Whether the guard on this node, whose definition has this revision, has to keep clients from its instance. That
-    /// is so if its definition has been replaced, or an operation may still restore the saved data, which would discard
-    /// what those clients write.
+    /// Whether the guard on this node, whose definition has this revision, has to keep clients from its instance.
     pub fn withholds_clients(&self, name: &str, node: NodeId, revision: Option<u64>) -> bool {
-        use OperationPhase::{Paused, Preparing, Rolling};
-        let instance = self.get(name).and_then(|application| application.instance_on(node));
-        let is_replaced = match instance {
-            // On every machine, an outdated instance serves on until its turn, unless the leader has rejected it.
+        self.is_replaced(name, node, revision) || self.may_restore_data(name)
+    }
+
+    /// Whether the instance on this node has a replaced definition, and so must not get another client.
+    fn is_replaced(&self, name: &str, node: NodeId, revision: Option<u64>) -> bool {
+        match self.get(name).and_then(|application| application.instance_on(node)) {
+            // An instance of an every-machine application serves on while it is outdated, unless the leader rejects it.
             Some(instance) => instance.goal == InstanceGoal::Reject,
+            // The application is a single-machine one, or has no instance here.
             None => self.is_outdated(name, revision),
-        };
-        // An instance in the first two phases is the old one, whose data are saved only after it has stopped. A rolling
-        // update never restores data.
-        let may_restore_data =
-            |operation: &Operation| !matches!(operation.phase, Preparing | Paused | Rolling);
-        is_replaced || self.operation(name).is_some_and(may_restore_data)
+        }
+    }
+
+    /// Whether an operation may still restore the data that it has saved, which would discard what clients write now.
+    fn may_restore_data(&self, name: &str) -> bool {
+        use OperationPhase::{Changing, Paused, Preparing, Reverting, Rolling, Trial, Verifying};
+        self.operation(name).is_some_and(|operation| match operation.phase {
+            Changing | Trial | Verifying | Reverting => true,
+            // The data are saved only after the old instance has stopped, and a rolling update never restores them.
+            Preparing | Paused | Rolling => false,
+        })
     }
 
     /// Wraps the step of an operation in a change that the log accepts only if the history is still as it is now. The
@@ -143,13 +117,12 @@ impl Applications {
         &self.drained
     }
 
-    /// Returns the node that has the application's grant of this epoch.
+    /// Returns the node that has the grant of this epoch, for an application of either kind.
     pub fn node_of_epoch(&self, name: &str, epoch: u64) -> Option<NodeId> {
         self.get(name)?.all_grants().find(|grant| grant.epoch == epoch).map(|grant| grant.node)
     }
 
-    /// Returns the application whose [`Application::grant`] has this epoch. Those that run on every machine are not
-    /// searched.
+    /// Returns the single-machine application whose grant has this epoch.
     pub fn in_epoch(&self, epoch: u64) -> Option<&Application> {
         self.by_name.values().find(|app| app.grant.is_some_and(|grant| grant.epoch == epoch))
     }
@@ -166,6 +139,9 @@ impl Applications {
 
     /// Whether this transaction may change the database at `path`: its node may write there, and the transaction is not
     /// left over from an earlier grant of that node.
+    ///
+    /// A node's ids increase, and `first_transactions` has the first one under its latest grant. There is none if the node
+    /// has never had a grant, or if its writes are blocked, which `may_write` refuses.
     pub fn admits(&self, id: TransactionId, path: &[u8]) -> bool {
         self.owner_of(path).is_none_or(|(_, application)| {
             let first = application.first_transactions.get(&id.node).copied().flatten();
@@ -173,8 +149,8 @@ impl Applications {
         })
     }
 
-    /// Whether this node still has the grant under which it made changes in this directory. Otherwise they could
-    /// replace newer work.
+    /// Whether this node still has the grant of a single-machine application under which it made changes in this
+    /// directory. Otherwise they could replace newer work.
     pub fn has_grant(&self, node: NodeId, directory: &str, epoch: u64) -> bool {
         let grant = self.owner_of(directory.as_bytes()).and_then(|(_, owner)| owner.grant);
         grant.is_some_and(|grant| grant.node == node && grant.epoch == epoch)
@@ -182,6 +158,7 @@ impl Applications {
 
     /// Checks that an operator may move the application to this node.
     pub fn check_standby(&self, application: &Application, node: NodeId) -> Result<(), Conflict> {
+        // For a node without a guard, the next check gives the more useful error.
         if application.guards.contains_key(&node) && self.drained.contains(&node) {
             return Err(Conflict::Drained);
         }

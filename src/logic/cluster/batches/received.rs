@@ -16,8 +16,10 @@
 //!
 //! While the node's tree is at TXID 4, it must not use the batch, which builds on TXID 5. At TXID 5 it needs the batch,
 //! even if the state has dropped it already. Only from TXID 6 on can it forget the batch. [`ReceivedBatches`] keeps
-//! track of these two TXIDs for each batch. It also remembers each node's newest record in each application's
-//! directory ([`LastRecord`]).
+//! track of these two TXIDs for each batch.
+//!
+//! It also remembers each node's newest record in each application's directory ([`LastRecord`]). A reader that waits for
+//! another node's record learns from it that the record has arrived, even if its batch was dropped long ago.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -80,8 +82,9 @@ impl ReceivedBatches {
         }
     }
 
-    /// Continues from a state, as after a Raft snapshot, in place of the entries before it. The state's batches count
-    /// as building on the state's own tree, because this node may have missed earlier batches.
+    /// Continues from a state, as after a Raft snapshot, in place of the entries before it. The state does not say on which
+    /// tree each of its batches builds. They count as building on the state's own tree, the latest possible one, which is
+    /// safe even if this node has missed earlier batches.
     pub fn continue_from_state(&mut self, state: &State) {
         let tree = state.database(&DatabaseName::tree());
         let tree_txid = tree.map_or(0, |tree| tree.position.txid.0);
@@ -119,8 +122,9 @@ impl ReceivedBatches {
         }
     }
 
-    /// Returns the batches that go on top of the tree with this TXID, leaving out those up to the entry `after_index`.
-    /// `None` means that this tree is too old by now, so the caller has to begin again with the newest one.
+    /// Returns the batches that build on the tree with this TXID or an earlier one. The caller names the entry `after_index`
+    /// up to which it has the batches already, and those are left out. `None` means that this tree is too old by now, so
+    /// the caller has to begin again with the newest one.
     pub fn on_top_of(&self, local_txid: u64, after_index: u64) -> Option<Vec<Arc<LoggedBatch>>> {
         if local_txid < self.oldest_usable_txid {
             return None;

@@ -1,7 +1,8 @@
 //! Keeps a node's write locks while its daemon restarts, because an application and its open transaction outlive it.
 //!
 //! The leader's table, [`WriteLocks`], says which node holds the lock of each database, and by which request (its
-//! [`Ticket`]). A new leader fills the table from the nodes' *reports* of the locks that they hold.
+//! [`Ticket`]). A new leader fills the table from the nodes' *reports* of the locks that they hold, and grants nothing
+//! while it waits for those.
 //!
 //! 1. A daemon ends ([`WriteLocks::handle_daemon_exit`]). Each lock of its node gets a *restart deadline*. Until then,
 //!    the lock is not recalled for another node. At the deadline, it is freed.
@@ -11,8 +12,8 @@
 //! # If the daemon has never reported to this leader
 //!
 //! This happens when the leader's own daemon crashes, and another node is elected. The new table does not know that
-//! node's locks, and writers do not wait for it. So in step 2, it gets only the locks that are still free.
-//! [`WriteLocks::keep_for_previous_leader`] protects those that it probably holds.
+//! node's locks, and begins to grant without its report. So in step 2, the node gets only the locks that are still
+//! free. [`WriteLocks::keep_for_previous_leader`] protects those that it probably holds.
 
 use std::time::Duration;
 
@@ -49,6 +50,7 @@ impl WriteLocks {
         grace: Duration,
     ) -> Vec<Action> {
         let deadline = now.saturating_add(grace);
+        // `unreported` has the nodes for whose reports all grants wait. Those in `unreported_restarts` hold nothing up.
         if self.unreported.remove(&node) {
             self.unreported_restarts.insert(node, deadline);
         }
@@ -61,7 +63,7 @@ impl WriteLocks {
         self.advance_all(now)
     }
 
-    /// Makes the previous `leader` the holder of a free lock, until the restart deadline of its node.
+    /// Reserves a free lock for the previous `leader` on a guess, until the restart deadline of its node.
     ///
     /// Call this when a node says that it was queuing for the lock when the previous leader's daemon ended. Then
     /// somebody held the lock. If no other node reports it, the previous leader had granted it to itself, and an
@@ -101,7 +103,7 @@ impl WriteLocks {
         reported: &[(DatabaseName, Ticket)],
     ) -> LockReportAnswer {
         // If this is the node's first report to this leader, it gets the reported locks that nobody else has taken.
-        // The leader has not waited for this report, so the reporting period of `handle_report` does not apply.
+        // Unlike in `handle_report`, that holds even after the table has begun to grant locks.
         if self.unreported_restarts.remove(&node).is_some() {
             for (database, ticket) in reported {
                 let lock = self.locks.entry(database.clone()).or_default();

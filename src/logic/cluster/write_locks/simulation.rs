@@ -403,7 +403,7 @@ impl World {
         let before = self.lock_statuses();
         let actions = call(&mut self.locks, self.now);
         let after = self.lock_statuses();
-        assert_eq!(self.locks.is_open(), self.may_grant());
+        assert_eq!(self.locks.may_grant(), self.may_grant());
         for (old, new) in before.iter().zip(&after) {
             check_queue_order(old, new, requester, &actions);
         }

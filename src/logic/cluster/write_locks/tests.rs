@@ -28,7 +28,7 @@ fn recall(node: u64, number: u64) -> Action {
 fn open() -> WriteLocks {
     let mut locks = WriteLocks::new(2, BTreeSet::new(), OPEN);
     assert_eq!(locks.note_first_entry_applied(ms(0)), []);
-    assert!(locks.is_open());
+    assert!(locks.may_grant());
     locks
 }
 
@@ -259,7 +259,7 @@ fn after_the_death_of_the_leader() -> WriteLocks {
     locks.handle_daemon_exit(ms(0), NodeId(1), Duration::from_secs(1));
     locks.note_first_entry_applied(ms(0));
     locks.handle_report(ms(1), NodeId(2), &[]);
-    assert!(locks.is_open() && locks.awaits_restart_of(NodeId(1)));
+    assert!(locks.may_grant() && locks.awaits_restart_of(NodeId(1)));
     locks
 }
 

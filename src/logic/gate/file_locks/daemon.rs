@@ -10,6 +10,8 @@
 //! | [`ORPHAN_HOLDER`] | Keeps the write lock of an application that has gone before its transaction was decided |
 //! | [`TAIL_KEEPER`] | Keeps checkpoints away from commits that are in the WAL, but not yet in the Raft log |
 //! | [`CONVERTER`] | Switches a new database to WAL mode |
+//!
+//! A [`ByteRange`] includes its `end`.
 
 use super::{FileLocks, READ_MARKS, SHARED, WHOLE_DATABASE, byte};
 use crate::gate::request::{
@@ -37,7 +39,8 @@ impl FileLocks {
         self.table_mut(file).try_lock(lock.owner, lock.pid, lock.range, lock.kind).is_ok()
     }
 
-    /// Releases a lock of the connection `slot`, also if it was taken during an application's exclusive use.
+    /// Releases a lock of the connection `slot`. If it was taken while an application had the database to itself, it is not
+    /// in the tables, but in `daemon_read_locks` ([`super::exclusive`]).
     pub(in crate::gate) fn unlock_for_daemon(
         &mut self,
         slot: u64,
@@ -56,20 +59,21 @@ impl FileLocks {
         self.shm.try_lock(WAL_HOLDER, 0, byte(locks::DMS), LockKind::Shared).is_ok()
     }
 
-    /// Takes the locks for applying another node's transaction, and returns whether it has them all. With a rollback
-    /// journal, PENDING keeps new readers out until the current ones have gone, and stays locked if this call fails.
-    pub(in crate::gate) fn lock_to_apply(&mut self, is_wal: bool) -> bool {
-        if is_wal {
-            self.lock_for_job(APPLIER, LockFile::Shm, byte(locks::WRITE))
-        } else {
-            let mut lock = |range| self.lock_for_job(APPLIER, LockFile::Database, range);
-            lock(byte(locks::PENDING)) && lock(byte(locks::RESERVED)) && lock(SHARED)
-        }
+    /// Takes the lock for applying another node's transaction in WAL mode, and returns whether that succeeded.
+    pub(in crate::gate) fn lock_wal_to_apply(&mut self) -> bool {
+        self.lock_for_job(APPLIER, LockFile::Shm, byte(locks::WRITE))
+    }
+
+    /// Takes the locks for applying it with a rollback journal, and returns whether it has them all. PENDING keeps new
+    /// readers out until the current ones have gone, and stays locked if this call fails.
+    pub(in crate::gate) fn lock_database_to_apply(&mut self) -> bool {
+        let mut lock = |range| self.lock_for_job(APPLIER, LockFile::Database, range);
+        lock(byte(locks::PENDING)) && lock(byte(locks::RESERVED)) && lock(SHARED)
     }
 
     /// Takes the locks for changing the page size in WAL mode, and returns whether it has them all. SQLite's readers
     /// notice a new page size only when they begin to read, so the current ones must finish first. No new ones begin:
-    /// each free read mark stays locked, and [`Self::is_reader_kept_out`] covers the others.
+    /// each free read mark stays locked, and [`Self::is_reader_kept_out`] refuses new readers on the marks that are in use.
     pub(in crate::gate) fn lock_out_wal_readers(&mut self) -> bool {
         let mut lock = |offset| self.lock_for_job(APPLIER, LockFile::Shm, byte(offset));
         if !(lock(locks::WRITE) && lock(locks::CKPT)) {
@@ -101,10 +105,11 @@ impl FileLocks {
 
     /// Takes over the write lock that an application has just released, while its transaction is still undecided or has
     /// to be cleaned up. With a rollback journal this includes PENDING, the byte before RESERVED, so that no reader
-    /// comes in until the writer's changed pages are committed or hidden.
+    /// comes in until the writer's changed pages are committed, or the daemon serves the old ones in their place.
     pub(in crate::gate) fn take_over_write_lock(&mut self, file: LockFile) {
         let end = write_byte(file);
         let start = if file == LockFile::Database { locks::PENDING } else { end };
+        // The result is not needed, because nobody has had a chance to take the lock since its release.
         let _is_free = self.lock_for_job(ORPHAN_HOLDER, file, ByteRange { start, end });
     }
 
@@ -125,7 +130,7 @@ impl FileLocks {
 
     /// Takes the checkpoint lock to protect the *tail* of the WAL: the frames of commits that have returned to their
     /// writers but are not in the Raft log yet.
-    /// The caller has checked [`Self::may_keep_tail`], or has just restarted with a tail.
+    /// The lock is free, because the caller has checked [`Self::may_keep_tail`], or has just restarted with a tail.
     pub(in crate::gate) fn keep_tail(&mut self) {
         let _is_free = self.lock_for_job(TAIL_KEEPER, LockFile::Shm, byte(locks::CKPT));
     }
@@ -135,6 +140,7 @@ impl FileLocks {
         self.lock_for_job(TAIL_KEEPER, LockFile::Shm, byte(locks::WRITE))
     }
 
+    /// Releases the locks of [`Self::keep_tail`] and [`Self::lock_to_undo`].
     pub(in crate::gate) fn release_tail(&mut self) {
         self.shm.unlock(TAIL_KEEPER, ALL);
     }

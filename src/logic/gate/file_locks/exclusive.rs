@@ -4,7 +4,9 @@
 //! lock bytes of both files at once. On the wal-index those are WRITE, CKPT, RECOVER and the read marks. They are
 //! followed by DMS, which a process holds while it has the index open.
 //!
-//! 1. `use_exclusively` takes the locks. No flag records that: the sign of exclusive use is the lock on RECOVER.
+//! 1. `use_exclusively` takes the locks, for either [`ExclusiveUsePurpose`]. An application that only now switches to WAL mode
+//!    gets those of the wal-index from `extend_exclusive_use_to_index`. No flag records this: the sign of exclusive use
+//!    is the lock on RECOVER.
 //! 2. The daemon may still read. Its locks would conflict, so they are kept apart (`lock_despite_exclusive_use`).
 //! 3. The application unlocks the database file, or falls back to SHARED (`downgrade_to_shared`). Both lead to
 //!    `end_exclusive_use`.
@@ -21,7 +23,7 @@ const SHM_LOCK_BYTES: ByteRange =
 
 /// Why a program wants a database in WAL mode to itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::gate) enum ExclusiveUse {
+pub(in crate::gate) enum ExclusiveUsePurpose {
     /// To write with `locking_mode=EXCLUSIVE`.
     ToWrite,
     /// To end its WAL: the last connection closes, or the journal mode changes.
@@ -46,6 +48,7 @@ impl FileLocks {
     }
 
     /// Whether this application has exclusive use, and keeps its wal-index in its own memory.
+    // RENAME has_own_index -> uses_heap_index
     pub fn has_own_index(&self, owner: Owner) -> bool {
         self.is_exclusive_user(owner) && !self.has_index_open(owner)
     }
@@ -57,14 +60,17 @@ impl FileLocks {
 
     /// Tells why an application asks for exclusive use. One that ends the WAL has the wal-index open, but holds no
     /// other lock on it.
-    pub(in crate::gate) fn exclusive_use_purpose(&self, request: LockRequest) -> ExclusiveUse {
+    pub(in crate::gate) fn exclusive_use_purpose(
+        &self,
+        request: LockRequest,
+    ) -> ExclusiveUsePurpose {
         let owner = LockOwner::App(request.owner);
         // All other lock bytes of the wal-index come before DMS.
         let has_other_locks = self.shm.locks_of(owner).any(|held| held.range.end < locks::DMS);
         if self.has_index_open(request.owner) && !has_other_locks {
-            ExclusiveUse::ToEndWal
+            ExclusiveUsePurpose::ToEndWal
         } else {
-            ExclusiveUse::ToWrite
+            ExclusiveUsePurpose::ToWrite
         }
     }
 
@@ -98,6 +104,7 @@ impl FileLocks {
 
     /// Gives the wal-index's lock bytes to an application that has switched to WAL mode under an EXCLUSIVE lock.
     pub(in crate::gate) fn extend_exclusive_use_to_index(&mut self, owner: Owner, pid: u32) {
+        // No other application can have the wal-index locked beside an EXCLUSIVE lock, so the result is not needed.
         let _ = self.shm.try_lock(LockOwner::App(owner), pid, SHM_LOCK_BYTES, LockKind::Exclusive);
     }
 
@@ -122,7 +129,8 @@ impl FileLocks {
 
     /// Releases the exclusive locks on the wal-index, and moves the daemon's read locks into the tables.
     pub(super) fn end_exclusive_use(&mut self, owner: LockOwner) {
-        // The application may already hold a shared lock on a read mark for its next transaction. That one stays.
+        // The application may have asked for a shared lock on a read mark for its next transaction, which has downgraded
+        // that byte. That lock stays.
         let is_exclusive = |held: &&Lock<LockOwner>| {
             held.kind == LockKind::Exclusive && held.range.end <= SHM_LOCK_BYTES.end
         };
@@ -144,7 +152,8 @@ impl FileLocks {
         file: LockFile,
         lock: Lock<LockOwner>,
     ) -> bool {
-        // A reader locks its read mark exclusively for a moment, to store how far it reads.
+        // A reader locks its read mark exclusively for a moment, to store how far it reads. It never does so with the first
+        // mark, whose value is fixed.
         let is_read_mark = file == LockFile::Shm && lock.range.start > locks::READ0;
         let is_for_reading = lock.kind == LockKind::Shared || is_read_mark;
         if is_for_reading {

@@ -1,16 +1,20 @@
-//! The leader's decisions about an application that runs on every machine at once: which machines run it, and what
-//! follows from their reports.
+//! The leader's decisions on the reports about an application that runs on every machine at once.
 //!
 //! On each machine, a *guard* process supervises one *instance* of the application, and reports to the leader's
-//! [`Scheduler`]. It may run the instance only while the Raft log gives it a *grant*. An instance is *ready* while it
-//! passes its health check.
+//! [`Scheduler`]. It may run the instance only while the Raft log gives it a *grant*. Each report leads to at most one
+//! change of the log, and is then handled again.
 //!
-//! A *definition* describes what the machines run. An *operation*, such as an update, changes it, and the result is a
-//! *release*. The operation is either *rolling*, which replaces the instances one *turn* at a time ([`super::turns`]),
-//! or it stops them all, and holds clients back until its *trial* has passed.
+//! An update makes a new *release*, with a new *definition* of what the machines run. A *rolling* update gives one
+//! machine after the other its *turn* ([`super::turns`]), which goes like this:
 //!
-//! A release is *unproven* until its first instance is ready, and that instance starts alone. Except in a rollback, it
-//! first runs the *release command*, such as a migration.
+//! 1. [`add_instance_state`] tells the guard of the new definition, and the guard stops its instance.
+//! 2. The guard starts a new instance under the same grant. If it gives the grant up instead
+//!    ([`change_for_stopped_instance`]), [`Scheduler::may_start_instance`] decides when it gets another.
+//! 3. [`change_for_running_instance`] records the new definition, and then that the instance is *ready*: it passes its
+//!    health check.
+//!
+//! The first instance of a release starts alone, and runs the *release command* beforehand, such as a migration. The
+//! release is *unproven* until that instance is ready.
 
 use std::time::Duration;
 
@@ -45,20 +49,24 @@ pub(super) fn add_instance_state(
     };
     let Some(instance) = instances.by_node.get(node) else { return answer };
     let is_current = apps.is_current_definition(name, instance.definition.as_ref());
-    // The revision numbers the definitions, and a guard stops its instance as soon as it learns of a later one. So it
-    // is told only when it is to replace the instance: in its turn, or when all instances are replaced at once.
-    let has_to_install = instances.turn == Some(*node) || instance.goal == InstanceGoal::Reject;
+    // Revisions number the definitions, and a guard stops its instance as soon as it learns of a later one. So it is
+    // told the latest one only when it is to replace the instance, and otherwise gets its own back.
+    let (latest_revision, guards_revision) = (answer.revision, report.revision);
+    let are_all_replaced_at_once = instance.goal == InstanceGoal::Reject;
+    let has_to_replace = instances.turn == Some(*node) || are_all_replaced_at_once;
+    let runs_release_command = is_current && apps.is_release_command_due(name);
     GuardAnswer {
+        // The one *active* instance also has the floating IP address.
         is_active: instances.active == Some(*node),
         is_rolling: is_current && apps.is_rolling(name),
-        is_first_of_release: is_current && apps.awaits_release_command(name),
-        revision: if has_to_install { answer.revision } else { report.revision },
+        is_first_of_release: runs_release_command,
+        revision: if has_to_replace { latest_revision } else { guards_revision },
         ..answer
     }
 }
 
 /// Returns the change that follows when a guard has stopped its instance and given up its grant. If that makes a
-/// rolling operation fail, the failure is logged first, and the end of the grant when the report is handled again.
+/// rolling update fail, this returns the failure, and the next call for the same report ends the grant.
 pub(super) fn change_for_stopped_instance(
     apps: &Applications,
     application: &Application,
@@ -70,7 +78,7 @@ pub(super) fn change_for_stopped_instance(
         if let Some(why) = &failure {
             return fail_operation(apps, name, why);
         }
-        if apps.awaits_release_command(name) {
+        if apps.is_release_command_due(name) {
             return fail_operation(apps, name, FIRST_INSTANCE_LOST);
         }
     }
@@ -107,18 +115,29 @@ pub(super) fn change_for_running_instance(
     if !is_ready {
         return propose(InstanceStep::Unready);
     }
-    // The instance has become ready. `Ready` lets clients in, so an operation that holds them back has to end first.
+    change_for_ready_instance(apps, application, report)
+}
+
+/// Returns the change that follows when an instance has become ready.
+fn change_for_ready_instance(
+    apps: &Applications,
+    application: &Application,
+    Report { name, node, definition, .. }: &Report,
+) -> Option<ApplicationChange> {
+    // An update that is not rolling stops all instances, and then holds the clients back. It has to end first, because
+    // `InstanceStep::Ready` lets them in.
     match apps.operation(name).map(|operation| operation.phase) {
+        // The update was waiting for this health check.
         Some(OperationPhase::Trial) => Some(apps.operation_change(name, OperationStep::Pass)),
-        // The user's command is still comparing a newly added application with the installation that it replaces.
+        // The user's command is still checking the application, which it has just added to the cluster.
         Some(OperationPhase::Verifying) => None,
         _ => {
             let is_current = apps.is_current_definition(name, definition.as_ref());
             let newly_proven = if is_current { apps.unproven_release(name) } else { None };
-            propose(InstanceStep::Ready {
-                proven_release: newly_proven
-                    .map_or(InstanceStep::NO_RELEASE, |release| release.number),
-            })
+            let proven_release =
+                newly_proven.map_or(InstanceStep::NO_RELEASE, |release| release.number);
+            let step = InstanceStep::Ready { proven_release };
+            Some(step_change(name, application, Step::Instance(*node, step)))
         }
     }
 }
@@ -135,9 +154,10 @@ impl Scheduler {
     ) -> bool {
         let Report { name, node, .. } = report;
         let last_report = self.last_report(name, *node);
-        let Some(available_since) = last_report.and_then(|report| report.steady_since) else {
+        let Some(available_since) = last_report.and_then(|report| report.available_since) else {
             return false;
         };
+        // A guard is unavailable while it stops a failed instance, so this measures the time since its last failure.
         let has_backed_off =
             now.saturating_sub(available_since) >= backoff(application.failures_on(*node));
 
@@ -197,6 +217,6 @@ fn awaits_first_instance(
     node: NodeId,
 ) -> bool {
     apps.unproven_release(name).is_some()
-        && (instances.by_node.values().any(|instance| apps.is_up_to_date(name, instance))
+        && (instances.by_node.values().any(|instance| apps.runs_current_definition(name, instance))
             || instances.turn.is_some_and(|turn| turn != node))
 }

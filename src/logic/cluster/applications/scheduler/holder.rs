@@ -1,5 +1,5 @@
 //! What the leader does about a report of a *holder*: a guard whose node has a *grant*, the right to run the
-//! application.
+//! application. Each grant is known by its number, the *epoch*.
 //!
 //! A *guard* supervises the *instance* (the application's processes) on one machine. Each report of a holder renews its
 //! grant, until it reports that the instance has stopped. The log also learns here when the instance becomes *ready*,
@@ -47,13 +47,15 @@ impl Scheduler {
             return Ok(Decision::Change(change));
         }
 
-        if let Some(flag) = report.first_difference(application) {
-            return Self::adopt_options(apps, application, report, flag);
+        // The guard was started with another command-line option than the log has. That is an error while other machines
+        // have guards. Otherwise the log takes the guard's options once the grant has ended.
+        if let Some(option) = report.first_differing_option(application) {
+            return Self::adopt_options(apps, application, report, option);
         }
         Ok(self.renew_grant(now, apps, application, grant, report))
     }
 
-    /// Renews the grant, unless the log first has to record a change of the instance.
+    /// Renews the grant, unless the log first has to record a change of the instance. It also remembers the report.
     fn renew_grant(
         &mut self,
         now: Duration,
@@ -62,6 +64,7 @@ impl Scheduler {
         grant: Grant,
         report: &Report,
     ) -> Decision {
+        // The grant's expiry has been proposed. A renewal now would let the instance outlive it.
         if self.expired.contains(&grant.epoch) {
             return Decision::Wait;
         }
@@ -74,6 +77,7 @@ impl Scheduler {
         };
         self.record_report(now, report, Availability::Available);
         let name = &report.name;
+        // Only an application that runs on every machine has its instances in the log.
         if let Some(instance) = application.instance_on(report.node) {
             let change = every_machine::change_for_running_instance(
                 apps,
@@ -84,6 +88,7 @@ impl Scheduler {
             );
             return change.map_or(Decision::Renew(grant.epoch), Decision::Change);
         }
+        // Data outside the mount keep the application from being moved voluntarily.
         match &report.left_behind {
             Some(path) => self.data_outside_mount.insert(name.clone(), path.clone()),
             None => self.data_outside_mount.remove(name),
@@ -118,7 +123,8 @@ fn decide_on_readiness(
     if is_ready == grant.is_ready || is_about_to_stop {
         return Decision::Renew(grant.epoch);
     }
-    // `Step::Ready` lets clients in, so an operation has to end first.
+    // `Step::Ready` lets clients in, so an operation has to end first. Until then the grant is not ready, so the change
+    // can only be that the instance has become ready.
     match apps.operation(name).map(|operation| operation.phase) {
         Some(OperationPhase::Trial) => {
             Decision::Change(apps.operation_change(name, OperationStep::Pass))

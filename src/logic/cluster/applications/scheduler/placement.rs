@@ -7,8 +7,8 @@
 //! - It is *available*: its guard has just reported that it could start the application.
 //!
 //! Such a node is a last resort if an operator has *drained* it, or if it has a *fault*, which is trouble with its disk
-//! or with the floating IP address. *Partners* are applications that must share a machine, and so move together. The
-//! methods about them are in [`super::ties`].
+//! or with the floating IP address. An undrained candidate is a *standby*. *Partners* are applications that must share a
+//! machine, and so move together. The methods about them are in [`super::ties`].
 
 use std::time::Duration;
 
@@ -21,10 +21,47 @@ use litefs_py_base::NodeId;
 /// An application returns to its preferred node when the guard there has been available for this long.
 const RETURN_DELAY: Duration = Duration::from_secs(10);
 
+/// What speaks against a node, the most important field first. The node with the lowest value gets the grant.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Drawbacks {
+    partners_unable_to_run: usize,
+    /// A fault is worse than being drained, and that is worse than not being the target of a planned move.
+    fault_drained_unplanned: (bool, bool, bool),
+    /// The application's failures on the node, up to [`FAILURES_MAX`].
+    failures: u32,
+    /// Machines that have reached [`FAILURES_MAX`] take turns in the order of their ids, beginning after the one that
+    /// failed last. The flag says that the node has had its turn.
+    place_in_rotation: Option<(bool, NodeId)>,
+    is_not_preferred: bool,
+    running_applications: usize,
+    /// Another node's guard is asking for the grant right now, or none is.
+    loses_tie: bool,
+}
+
 impl Scheduler {
-    /// Returns the best node for the next grant, other than the holder. The node `asking` wins among equals, which
-    /// saves waiting for another guard's report.
+    /// Returns the best node for the next grant, other than the holder.
     pub(super) fn best_node(
+        &self,
+        now: Duration,
+        apps: &Applications,
+        name: &str,
+    ) -> Option<NodeId> {
+        self.choose_node(now, apps, name, None)
+    }
+
+    /// Whether the node whose guard is `asking` should get the next grant. It wins among equals, which saves waiting for
+    /// another guard's report.
+    pub(super) fn is_best_node(
+        &self,
+        now: Duration,
+        apps: &Applications,
+        name: &str,
+        asking: NodeId,
+    ) -> bool {
+        self.choose_node(now, apps, name, Some(asking)) == Some(asking)
+    }
+
+    fn choose_node(
         &self,
         now: Duration,
         apps: &Applications,
@@ -41,11 +78,10 @@ impl Scheduler {
             if application.grant.is_none() { partners.oldest_grant() } else { None };
         let suits_partners = |node: &NodeId| match partners_grant {
             Some(grant) => grant.node == *node,
-            None => self.partner_unable_to_follow(now, &partners, *node).is_none(),
+            None => self.can_partners_follow(now, &partners, *node),
         };
 
-        // Each part of the rank is a drawback of the node, the most important one first. The lowest rank wins.
-        let rank = |node: &NodeId| {
+        let drawbacks = |node: &NodeId| {
             let partners_unable_to_run = partners
                 .all
                 .iter()
@@ -53,32 +89,26 @@ impl Scheduler {
                 .count();
             let has_fault = self.has_fault(name, *node);
             let is_drained = apps.drained().contains(node);
-            let is_no_move_target =
-                group().all(|app| app.planned_move.is_none_or(|planned| planned.to != *node));
+            let is_move_target =
+                group().any(|app| app.planned_move.is_some_and(|planned| planned.to == *node));
             let failures = application.failures_on(*node).min(FAILURES_MAX);
-            // Machines that have reached `FAILURES_MAX` take turns in the order of their ids, beginning after the one
-            // that failed last.
             let has_had_its_turn = last_failed.is_some_and(|last| *node <= last);
-            let place_in_rotation = (failures == FAILURES_MAX).then_some((has_had_its_turn, *node));
-            let is_not_preferred = !group().any(|app| app.prefers(*node));
-            let running_applications =
-                apps.all().filter(|(_, other)| other.holder() == Some(*node)).count();
-            // Partners all have to make the same choice, so for them it must not matter who asks.
-            let is_not_asking = partners.all.is_empty() && asking != Some(*node);
-            (
+            Drawbacks {
                 partners_unable_to_run,
-                has_fault,
-                is_drained,
-                is_no_move_target,
+                fault_drained_unplanned: (has_fault, is_drained, !is_move_target),
                 failures,
-                place_in_rotation,
-                is_not_preferred,
-                running_applications,
-                is_not_asking,
-            )
+                place_in_rotation: (failures == FAILURES_MAX).then_some((has_had_its_turn, *node)),
+                is_not_preferred: !group().any(|app| app.prefers(*node)),
+                running_applications: apps
+                    .all()
+                    .filter(|(_, other)| other.holder() == Some(*node))
+                    .count(),
+                // Partners all have to make the same choice, so for them it must not matter who asks.
+                loses_tie: partners.all.is_empty() && asking != Some(*node),
+            }
         };
         let available = application.candidates().filter(|node| self.is_available(now, name, *node));
-        available.filter(suits_partners).min_by_key(rank)
+        available.filter(suits_partners).min_by_key(drawbacks)
     }
 
     /// Whether the application runs on this node, or could move there now.
@@ -105,24 +135,27 @@ impl Scheduler {
         grant: Grant,
     ) -> Option<NodeId> {
         let partners = self.ties.partners(apps, name);
-        if let Some(target) = self.node_for_group(now, apps, name, application, grant, &partners) {
+        // The application has to follow its partners, or to take them to a node on which all can run.
+        if let Some(target) =
+            self.node_to_reunite_group(now, apps, name, application, grant, &partners)
+        {
             return Some(target);
         }
 
         // For all other reasons, the only possible target is the best other node, and it must have no fault.
-        let target =
-            self.best_node(now, apps, name, None).filter(|node| !self.has_fault(name, *node))?;
-        let target_steady_for = self.steady_for(now, name, target)?;
+        let target = self.best_node(now, apps, name).filter(|node| !self.has_fault(name, *node))?;
+        let target_available_for = self.available_for(now, name, target)?;
         let returns_to_preferred = application.prefers(target)
             && !stays_in_place(grant, &partners)
-            && target_steady_for >= RETURN_DELAY;
+            && target_available_for >= RETURN_DELAY;
 
-        // A fault is timed from the reports that this leader has seen. For a disk, the node's own timing counts too, so
-        // that a new leader need not wait again.
+        // A fault is timed from the reports that this leader has seen.
         let has_lasting_fault = self.has_fault(name, grant.node)
-            && self.steady_for(now, name, grant.node).is_some_and(|time| time >= FAULT_DELAY);
-        let escapes_fault = (has_lasting_fault && target_steady_for >= FAULT_DELAY)
-            || self.has_worse_disk(name, grant.node, target);
+            && self.available_for(now, name, grant.node).is_some_and(|time| time >= FAULT_DELAY);
+        // The nodes also time the faults of their disks themselves, so that a new leader need not wait again.
+        let has_lasting_disk_fault = self.has_worse_disk(name, grant.node, target);
+        let escapes_fault =
+            (has_lasting_fault && target_available_for >= FAULT_DELAY) || has_lasting_disk_fault;
 
         // Only a fault moves an application to a drained machine, or away from data that it keeps outside the mount.
         let is_drained = |node| apps.drained().contains(&node);
@@ -133,8 +166,13 @@ impl Scheduler {
     }
 
     /// Returns how long the guard has been available, without a fault beginning or ending on its machine.
-    fn steady_for(&self, now: Duration, name: &str, node: NodeId) -> Option<Duration> {
-        Some(now.saturating_sub(self.last_report(name, node)?.steady_since?))
+    pub(super) fn available_for(
+        &self,
+        now: Duration,
+        name: &str,
+        node: NodeId,
+    ) -> Option<Duration> {
+        Some(now.saturating_sub(self.last_report(name, node)?.available_since?))
     }
 
     /// Plans the move that an operator has requested, to the node `requested` or else to the best one. Returns `None`
@@ -158,8 +196,7 @@ impl Scheduler {
             return Ok(None);
         }
         self.check_movable(apps, name)?;
-        let best =
-            || self.best_node(now, apps, name, None).filter(|node| !apps.drained().contains(node));
+        let best = || self.best_node(now, apps, name).filter(|node| !apps.drained().contains(node));
         let target = requested.or_else(best).ok_or(Conflict::NoStandby)?;
         apps.check_standby(application, target)?;
         if !self.is_available(now, name, target) {
@@ -187,9 +224,9 @@ impl Scheduler {
         }
     }
 
-    /// Whether a move to `target`, or to any node if that is `None`, is worth retrying soon: there is an undrained
-    /// candidate for it, but none is available. A guard is listed a moment before its node has caught up, and stays
-    /// listed while that node restarts.
+    /// Whether a move to `target`, or to any node if that is `None`, is worth retrying soon: there is a standby for it,
+    /// but none is available. A guard is listed a moment before its node has caught up, and stays listed while that node
+    /// restarts.
     pub fn awaits_standby(
         &self,
         now: Duration,

@@ -1,9 +1,10 @@
 //! The report that a guard sends to the leader twice a second, and the leader's first look at it.
 //!
 //! A *guard* supervises the *instance* (the processes) of one application on one machine. It may run the instance only
-//! while the Raft log gives its node a *grant*, whose number is the *epoch*. [`Scheduler::handle_report`] turns each
-//! [`Report`] into a [`Decision`]. It creates an application that the log lacks, and leaves other reports to
-//! [`super::holder`] if the guard has a grant, and to [`super::standby`] if it has none.
+//! while the Raft log gives its node a *grant*. The index of that log entry is the grant's *epoch*.
+//! [`Scheduler::handle_report`] turns each [`Report`] into a [`Decision`]. It creates an application that the log lacks,
+//! and leaves other reports to [`super::holder`] if the guard has a grant, and to [`super::standby`] if it has none. Both
+//! call [`Scheduler::adopt_options`] if the guard's options differ from those in the log.
 //!
 //! Before a node gets a grant, it *fences* the files that are open in the application's directory: it makes their
 //! handles unusable for writing, in case an earlier instance has left some.
@@ -59,7 +60,7 @@ pub struct Report {
     /// Whether the node's disk is slow, fails, or lacks room.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_disk_fault: bool,
-    /// How long `has_disk_fault` has had its present value. A new leader cannot know that.
+    /// How long `has_disk_fault` has had its present value, whether true or false. A new leader cannot know that.
     #[serde(default)]
     pub disk_steady_ms: u64,
     /// The node's answer to [`Decision::Fence`].
@@ -89,27 +90,27 @@ impl Report {
     }
 
     /// Returns the first command-line option in which the guard differs from the application in the log.
-    pub(super) fn first_difference(&self, application: &Application) -> Option<&'static str> {
+    pub(super) fn first_differing_option(&self, application: &Application) -> Option<&'static str> {
         let has_other_mode = self.every_machine != application.runs_on_every_machine();
         let mode_flag = has_other_mode.then_some("--every-machine");
         application.options.first_difference(&self.options).or(mode_flag)
     }
 
-    /// Builds the leader's answer to this report. `epoch` is that of the grant that the leader has renewed, and
-    /// `revision` is that of the application's approved definition.
+    /// Builds the leader's answer to this report. `epoch` is that of the grant that the leader has renewed.
     pub fn answer(
         &self,
         apps: &Applications,
         epoch: Option<u64>,
-        revision: Option<u64>,
+        approved_revision: Option<u64>,
     ) -> GuardAnswer {
         let application = apps.get(&self.name);
         let answer = GuardAnswer {
             epoch,
             is_ending: application.is_some_and(|application| application.is_ending_on(self.node)),
             index: application.map_or(0, |application| application.index),
+            // This tells the guard to keep clients from its instance, as during the first start after an update.
             is_on_trial: apps.withholds_clients(&self.name, self.node, self.revision),
-            revision,
+            revision: approved_revision,
             ..GuardAnswer::default()
         };
         every_machine::add_instance_state(apps, self, answer)
@@ -186,6 +187,7 @@ impl Scheduler {
             return Ok(Decision::Wait);
         }
         let step = if application.options == report.options {
+            // Only the flag `--every-machine` differs.
             Step::EveryMachine(report.every_machine)
         } else {
             Step::Configure(report.options.clone())

@@ -1,19 +1,19 @@
 //! What the leader does about a report of a *standby*: a guard whose node has no *grant*, the right to run the
 //! application.
 //!
-//! A *guard* supervises the *instance* (the application's processes) on one machine. The log is changed one step at a
-//! time, and the report is handled again after each. A standby gets a grant in these steps:
+//! A *guard* supervises the *instance* (the application's processes) on one machine. Each report leads to at most one
+//! change of the Raft log, and is then handled again. [`Scheduler::handle_standby_report`] stops at the first of these
+//! steps that is not done yet:
 //!
-//! 1. It installs the approved *definition*, which describes what the guards run.
-//! 2. The log *lists* it as able to run the application (`Step::Join`).
-//! 3. Nobody has the grant, and [`Scheduler::best_node`] picks this guard from the list. An application that runs on
-//!    every machine has a grant for each, and [`Scheduler::may_start_instance`] decides instead.
-//! 4. Its node *fences* the files that are open in the application's directory: it makes their handles unusable for
-//!    writing, in case an earlier instance has left some. It confirms that in the next report.
-//! 5. The log gives the node the grant (`Step::Grant`).
+//! 1. The guard has the approved *definition*, which describes what the guards run, and the same options as the log.
+//! 2. The log *lists* the guard as able to run the application, or does not list one that is shutting down.
+//! 3. If the node's last grant has expired, the log stops blocking its writes.
+//! 4. The scheduler chooses this guard to run the application.
+//! 5. The log gives its node the grant.
 //!
-//! An update, rollback or restore (an *operation*) puts its result on *trial* until the first passed health check. The
-//! log has to know before step 4 whether clients can reach an instance on trial.
+//! Steps 3 and 5 let the node write, so an earlier instance there must be unable to. The node therefore first *fences*
+//! the files that are open in the application's directory, which makes their handles unusable for writing. It confirms
+//! that in its next report, with the id of the first transaction that cannot stem from those handles.
 
 use std::time::Duration;
 
@@ -41,15 +41,18 @@ impl Scheduler {
         application: &Application,
         report: &Report,
     ) -> Result<Decision, Conflict> {
+        // 1. The definition and the options.
         if apps.is_outdated(&report.name, report.revision) {
             self.record_report(now, report, Availability::Unavailable);
             return Ok(Decision::Wait);
         }
-        if let Some(flag) = report.first_difference(application) {
-            return Self::adopt_options(apps, application, report, flag);
+        if let Some(option) = report.first_differing_option(application) {
+            // The log takes the guard's options if no other machine has a guard. Otherwise the guard gets an error.
+            return Self::adopt_options(apps, application, report, option);
         }
 
         // A machine that may still have processes of the application gets no grant, because they could write under it.
+        // Nor does a node that is not fit, which means that it is read-only or behind the log.
         let is_idle = matches!(report.instance, InstanceReport::Idle { .. });
         let availability = if is_idle && report.is_fit {
             Availability::Available
@@ -58,6 +61,7 @@ impl Scheduler {
         };
         self.record_report(now, report, availability);
 
+        // 2. The list of guards.
         let propose = |step| Decision::Change(step_change(&report.name, application, step));
         if report.is_leaving {
             let is_listed = application.guards.contains_key(&report.node);
@@ -67,15 +71,15 @@ impl Scheduler {
             return Ok(propose(step));
         }
 
-        // Since its last grant expired, the log refuses this node's writes. That ends once the instance is gone and the
-        // node has fenced its open files.
+        // 3. The block on the node's writes ends once the instance of its expired grant is gone.
         if is_idle && application.has_blocked_writes(report.node) {
             return Ok(match valid_confirmation(application, report) {
-                Some(confirmation) => propose(Step::Unfence(confirmation.first_transaction)),
+                Some(confirmation) => propose(Step::UnblockWrites(confirmation.first_transaction)),
                 None => Decision::Fence,
             });
         }
 
+        // 4. The choice, and 5. the grant.
         let may_start = application.goal == Goal::Run
             && match &application.instances {
                 Some(instances) => {
@@ -124,11 +128,13 @@ impl Scheduler {
             return !report.has_disk_fault || instances.ready().next().is_none();
         }
         let name = &report.name;
-        application.grant.is_none()
-            && self.best_node(now, apps, name, None).is_none_or(|best| self.has_fault(name, best))
+        // The last resort is needed if nobody runs the application, and no node without a fault could.
+        let best = || self.best_node(now, apps, name);
+        application.grant.is_none() && best().is_none_or(|best| self.has_fault(name, best))
     }
 
-    /// Whether this guard gets the grant of an application that runs on one machine at a time.
+    /// Whether this guard gets the grant of an application that runs on one machine at a time. It changes only the
+    /// scheduler's note of how long the application has been without a grant.
     fn may_take_over(
         &mut self,
         now: Duration,
@@ -136,16 +142,14 @@ impl Scheduler {
         application: &Application,
         Report { name, node, revision, .. }: &Report,
     ) -> bool {
-        if application.grant.is_some()
-            || self.best_node(now, apps, name, Some(*node)) != Some(*node)
-        {
+        if application.grant.is_some() || !self.is_best_node(now, apps, name, *node) {
             return false;
         }
-        let has_failed_here = application.failures_on(*node) > 0;
-        if has_failed_here
-            && self.track_grant_age(now, name, application) < backoff(application.failure_count())
-        {
-            return false;
+        if application.failures_on(*node) > 0 {
+            let time_without_grant = self.track_time_since_grant_change(now, name, application);
+            if time_without_grant < backoff(application.failure_count()) {
+                return false;
+            }
         }
         // A guard that was started by hand has no definition, and so never waits for one to be installed.
         let has_definition = revision.is_some();
@@ -154,9 +158,9 @@ impl Scheduler {
 
     /// Whether the node `asking` should leave the grant to the machine on which the application ran before.
     ///
-    /// A new definition takes all guards off the list, and each returns when it has installed it. The planned move
-    /// names the previous machine. If its guard is alive but not listed yet, `asking` waits for up to
-    /// [`PREVIOUS_MACHINE_DELAY`], so that an update does not move the application.
+    /// A new definition takes all guards off the list, and each returns when it has installed it. If the previous
+    /// machine's guard is alive but not listed yet, `asking` waits for up to [`PREVIOUS_MACHINE_DELAY`], so that an update
+    /// does not move the application.
     fn awaits_previous_machine(
         &self,
         now: Duration,
@@ -164,15 +168,15 @@ impl Scheduler {
         application: &Application,
         asking: NodeId,
     ) -> bool {
+        // Stopping an application plans a "move" back to the machine on which it ran.
         let Some(Move { to: previous, .. }) = application.planned_move else { return false };
         let is_alive = self
             .last_report(name, previous)
             .is_some_and(|report| now.saturating_sub(report.received_at) <= REPORT_AGE_MAX);
-        let waiting_since =
-            self.last_report(name, asking).and_then(|report| report.steady_since).unwrap_or(now);
+        let asking_available_for = self.available_for(now, name, asking).unwrap_or_default();
         is_alive
             && !application.guards.contains_key(&previous)
-            && now.saturating_sub(waiting_since) < PREVIOUS_MACHINE_DELAY
+            && asking_available_for < PREVIOUS_MACHINE_DELAY
     }
 
     /// Returns the next decision for a guard that has been chosen for a grant.
@@ -183,6 +187,7 @@ impl Scheduler {
     ) -> Decision {
         let name = &report.name;
         let propose = |step| Decision::Change(step_change(name, application, step));
+        // After an update, rollback or restore, the new release is on *trial* until its first passed health check.
         let trial = apps.operation(name).filter(|operation| operation.is_on_trial());
         if let Some(operation) = trial
             && let Some(step) = Self::step_before_trial_grant(application, operation, report)
@@ -205,8 +210,8 @@ impl Scheduler {
         propose(Step::Instance(report.node, step))
     }
 
-    /// Returns what has to be logged before an application on trial gets a grant: that the trial has failed, or whether
-    /// clients will be able to reach the instance. Returns `None` if it may get the grant now.
+    /// Returns what the log has to record before an application on trial gets a grant: that the trial has failed, or its
+    /// *exposure*, which is whether clients can reach the instance. Returns `None` if it may get the grant now.
     fn step_before_trial_grant(
         application: &Application,
         operation: &Operation,
@@ -215,14 +220,15 @@ impl Scheduler {
         if let Some(why) = trials::failure(operation, application) {
             return Some(OperationStep::Fail { why });
         }
-        // The log records the furthest exposure so far, in the order `NotStarted`, `Held`, `Exposed`.
+        // The log keeps the furthest exposure so far: `NotStarted`, then `Held` (clients are held back), then `Exposed`.
         let exposure =
             if report.can_hold_back_clients { Exposure::Held } else { Exposure::Exposed };
         (exposure > operation.exposure).then_some(OperationStep::RaiseExposure(exposure))
     }
 }
 
-/// Returns the node's confirmation that it has fenced its open files, unless the application has changed since.
+/// Returns the node's confirmation that it has fenced its open files, unless the application has changed since. Both
+/// `index` fields name the application's last change in the log: at the time of the fence, and now.
 fn valid_confirmation(application: &Application, report: &Report) -> Option<FenceConfirmation> {
     report.fence_confirmation.filter(|confirmation| confirmation.index == application.index)
 }

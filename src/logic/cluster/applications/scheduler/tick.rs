@@ -23,8 +23,13 @@ impl Scheduler {
         // The timeouts of operations come first.
         let mut changes = Vec::new();
         for (name, operation) in apps.operations() {
-            let step =
-                self.trials.due_step(self.timers_start, now, name, operation, apps.get(name));
+            let step = self.operation_timers.due_step(
+                self.timers_start,
+                now,
+                name,
+                operation,
+                apps.get(name),
+            );
             changes.extend(step.map(|step| apps.operation_change(name, step)));
         }
 
@@ -57,9 +62,9 @@ impl Scheduler {
         let epochs: BTreeSet<u64> =
             apps.all().flat_map(|(_, app)| app.all_grants()).map(|grant| grant.epoch).collect();
         self.expired.retain(|epoch| epochs.contains(epoch));
-        self.replacement_pending_since.retain(|name, _| apps.get(name).is_some());
+        self.vacant_since.retain(|name, _| apps.get(name).is_some());
         self.ties.forget_removed(apps);
-        self.trials.forget_ended(apps);
+        self.operation_timers.forget_ended(apps);
     }
 
     /// Returns the most urgent step that time has made due for an application: an expiry, the removal of a silent guard
@@ -71,7 +76,7 @@ impl Scheduler {
         name: &str,
         application: &Application,
     ) -> Option<Step> {
-        let grant_age = self.track_grant_age(now, name, application);
+        let grant_age = self.track_time_since_grant_change(now, name, application);
         if let Some(grant) = application.grant
             && self.expire_if_silent(now, name, application, grant)
         {

@@ -111,7 +111,7 @@ impl Scheduler {
 
     /// Returns the node to which a running application, which has `grant`, has to move so that its whole group runs on
     /// one machine. Returns `None` if it stays.
-    pub(super) fn node_for_group(
+    pub(super) fn node_to_reunite_group(
         &self,
         now: Duration,
         apps: &Applications,
@@ -125,7 +125,7 @@ impl Scheduler {
         if let Some(older) = partners.oldest_grant().filter(|older| older.epoch < grant.epoch) {
             let follows = older.node != grant.node
                 && self.can_run(now, name, application, older.node)
-                && self.partner_unable_to_follow(now, partners, older.node).is_none();
+                && self.can_partners_follow(now, partners, older.node);
             return follows.then_some(older.node);
         }
 
@@ -151,17 +151,21 @@ impl Scheduler {
             })
             .collect();
         let (_, first_blocked) = blocked.first()?;
+        // The application chooses among its standbys, and wants one that is up and has no fault.
         let suits_application =
             |node| !self.has_fault(name, node) && self.is_available(now, name, node);
-        // Skipping the nodes on which the first of them has failed keeps it from moving the group for ever.
+        // The blocked partners have to be able to run there. The failures of one of them are enough to keep the group from
+        // moving for ever, because the nodes on which it has failed are skipped.
         let suits_blocked_partners = |node| {
             first_blocked.failures_on(node) == 0
-                && blocked.iter().all(|(name, partner)| self.can_run(now, name, partner, node))
+                && blocked
+                    .iter()
+                    .all(|(partner_name, partner)| self.can_run(now, partner_name, partner, node))
         };
         apps.standbys(application).into_iter().find(|node| {
             suits_application(*node)
                 && suits_blocked_partners(*node)
-                && self.partner_unable_to_follow(now, partners, *node).is_none()
+                && self.can_partners_follow(now, partners, *node)
         })
     }
 
@@ -180,6 +184,16 @@ impl Scheduler {
         let works_there = partner.grant.is_some_and(|grant| grant.node == node && grant.is_ready);
         let keeps_failing_there = !works_there && partner.failures_on(node) >= FAILURES_MAX;
         keeps_failing_there || (has_waited && !self.can_run(now, name, partner, node))
+    }
+
+    /// Whether all partners that serve clients now could run on this node.
+    pub(super) fn can_partners_follow(
+        &self,
+        now: Duration,
+        partners: &Partners<'_>,
+        node: NodeId,
+    ) -> bool {
+        self.partner_unable_to_follow(now, partners, node).is_none()
     }
 
     /// Returns the name of a partner that serves clients now, and could not run on this node.

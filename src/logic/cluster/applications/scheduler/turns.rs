@@ -41,18 +41,20 @@ impl Scheduler {
             return Some(change);
         }
 
-        let is_turn_overdue = self
-            .track_time_without_instance(now, name, instances)
-            .is_some_and(|time| time > VACANCY_MAX);
+        // A machine is *vacant* while it has its turn and no instance.
+        let is_turn_overdue =
+            self.track_vacancy(now, name, instances).is_some_and(|time| time > VACANCY_MAX);
         // A stopped application has nothing to replace.
         if application.goal != Goal::Run {
             return instances.turn.and_then(|node| propose(node, InstanceStep::EndTurn));
         }
+        // No instance is active, so the best ready one becomes so.
         if instances.active.is_none()
-            && let Some(node) = self.best_node(now, apps, name, None)
+            && let Some(node) = self.best_node(now, apps, name)
         {
             return propose(node, InstanceStep::Activate);
         }
+        // An instance on a drained or faulty machine stops once a better machine serves the clients.
         if let Some(node) = self.unwanted_instance(apps, name, instances) {
             return propose(node, InstanceStep::Stop);
         }
@@ -64,8 +66,10 @@ impl Scheduler {
             return Some(fail_operation(apps, name, "a machine cannot start it"));
         }
         let is_turn_over = match instances.by_node.get(&node) {
-            Some(instance) => apps.is_up_to_date(name, instance) && instance.grant.is_ready,
-            // The machine has no instance. Stop waiting if it is not going to start one.
+            Some(instance) => {
+                apps.runs_current_definition(name, instance) && instance.grant.is_ready
+            }
+            // Stop waiting if the vacant machine is not going to start an instance.
             None => {
                 is_turn_overdue
                     || application.failures_on(node) > 0
@@ -85,6 +89,7 @@ impl Scheduler {
         application: &Application,
         instances: &Instances,
     ) -> Option<ApplicationChange> {
+        // This also marks the grant that it finds, so that it is not renewed while its expiry is on its way to the log.
         let silent = instances
             .by_node
             .values()
@@ -92,8 +97,8 @@ impl Scheduler {
         // The first instance of a rolling operation runs the release command, such as a migration. If it is lost,
         // nobody knows whether that command has run.
         if apps.is_rolling(name)
-            && apps.is_up_to_date(name, silent)
-            && apps.awaits_release_command(name)
+            && apps.runs_current_definition(name, silent)
+            && apps.is_release_command_due(name)
         {
             return Some(fail_operation(apps, name, FIRST_INSTANCE_LOST));
         }
@@ -112,15 +117,18 @@ impl Scheduler {
         application: &Application,
         instances: &Instances,
     ) -> Option<ApplicationChange> {
-        let is_up_to_date = |instance: &Instance| apps.is_up_to_date(name, instance);
+        let runs_current_definition =
+            |instance: &Instance| apps.runs_current_definition(name, instance);
         // No turn begins while an instance of the current definition is still starting.
-        let is_starting = |instance: &Instance| is_up_to_date(instance) && !instance.grant.is_ready;
+        let is_starting =
+            |instance: &Instance| runs_current_definition(instance) && !instance.grant.is_ready;
         if instances.by_node.values().any(is_starting) {
             return None;
         }
         // Instances that are not ready go first. The active one goes last, so that the floating address moves at most
         // once.
-        let outdated = instances.by_node.values().filter(|instance| !is_up_to_date(instance));
+        let outdated =
+            instances.by_node.values().filter(|instance| !runs_current_definition(instance));
         let next = outdated.min_by_key(|instance| {
             (instance.grant.is_ready, instances.active == Some(instance.grant.node))
         });
@@ -136,19 +144,20 @@ impl Scheduler {
         Some(step_change(name, application, Step::Instance(node, InstanceStep::BeginTurn)))
     }
 
-    /// Returns for how long the machine whose turn it is has been without an instance, and records when that began.
-    /// Returns `None` if it has an instance, or there is no turn.
-    fn track_time_without_instance(
+    /// Returns for how long the machine whose turn it is has been vacant, and records when that began. Returns `None` if it
+    /// has an instance, or there is no turn.
+    fn track_vacancy(
         &mut self,
         now: Duration,
         name: &str,
         instances: &Instances,
     ) -> Option<Duration> {
         if instances.turn.is_none_or(|node| instances.by_node.contains_key(&node)) {
-            self.replacement_pending_since.remove(name);
+            self.vacant_since.remove(name);
             return None;
         }
-        let since = *self.replacement_pending_since.entry(name.to_owned()).or_insert(now);
+        let since = *self.vacant_since.entry(name.to_owned()).or_insert(now);
+        // The time before this leader's election, or before it last lacked a quorum, does not count.
         Some(now.saturating_sub(since.max(self.timers_start)))
     }
 }

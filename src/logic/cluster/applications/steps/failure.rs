@@ -1,18 +1,22 @@
 //! Undoes a failed operation, as far as that is safe.
 //!
 //! An *operation* is an addition, update, rollback or restore of an application, which a process called the *worker*
-//! drives. It pauses the application, saves its data, and then puts a new *release* on *trial*: it approves the new
-//! *definition* (what the machines run) and starts it, while clients are held back. After a failure,
-//! [`Operation::revert_scope`] picks one of three ways out:
+//! drives. Its phases are `Preparing`, `Paused` (the data are saved), `Changing` (the data are changed), and `Trial`, in
+//! which the new *definition* of what the machines run is approved and started while clients are held back. An addition
+//! is then `Verifying`. A `Rolling` update has none of these after `Preparing`, and replaces one machine after the other.
 //!
-//! | Scope | When | The release enters the history as |
+//! The way out of a failure depends on the phase, and in most phases on [`Operation::revert_scope`]:
+//!
+//! | Case | When | The new *release* enters the history as |
 //! |---|---|---|
-//! | `Definition` | The earlier release can run on the data as they are. | `TakenBack` |
-//! | `DefinitionAndData` | The data may have changed, but not through clients. | `TakenBack`, once they are back |
-//! | `Nothing` | The earlier data cannot safely come back, or nothing worked before. | `Failed`, and stays in effect |
+//! | Phase `Preparing` | Nothing has been touched. | Nothing |
+//! | Phase `Rolling` | Clients have been writing, so only the definition goes back. | `TakenBack` |
+//! | Scope `Definition` | The earlier release can run on the data as they are. | `TakenBack` |
+//! | Scope `DefinitionAndData` | The data may have changed, but not through clients. | `TakenBack`, once the saved data are restored |
+//! | Scope `Nothing` | The earlier data cannot safely come back, or nothing worked before. | `Failed`, and stays in effect |
 //!
-//! While a worker brings the saved data back, the operation is in the phase `Reverting`. It is *stuck* if it has no
-//! worker then.
+//! While a worker restores the saved data, the operation is in the phase `Reverting`. It is *stuck* if it has no worker
+//! then.
 
 use super::Transition;
 use crate::cluster::applications::Goal;
@@ -23,13 +27,12 @@ impl Transition<'_> {
     /// Handles the failure of an operation, and undoes as much of it as is safe. Returns the operation, in the phase
     /// `Reverting`, if the saved data still have to be restored.
     pub(super) fn fail(&mut self, mut operation: Operation, why: &str) -> Option<Operation> {
-        // The application has not been touched, so the operation is dropped without an entry in the history.
         if operation.phase == OperationPhase::Preparing {
             return None;
         }
         operation.release.failure = Some(why.to_owned());
 
-        // Clients have been writing throughout a rolling update, so the data stay, and only the definition goes back.
+        // A plain approval lets the machines go back one after the other, as they came.
         if operation.is_rolling() {
             self.approve(operation.earlier_definition.clone());
             self.unpause(&operation);
@@ -82,7 +85,7 @@ impl Transition<'_> {
         use OperationPhase::{Changing, Paused, Preparing, Reverting, Rolling, Trial, Verifying};
         operation.worker = None;
         match operation.phase {
-            // The leader judges a trial by itself. Nobody is left to verify, so the next `Pass` ends the operation.
+            // The leader judges a trial by itself. Nobody is left to verify, so a passed health check ends the operation.
             Trial | Verifying => {
                 operation.phase = Trial;
                 Some(operation)
@@ -96,7 +99,7 @@ impl Transition<'_> {
     }
 
     /// Ends a stuck operation without restoring the data. Its release counts as in effect, because its changes of the
-    /// data stay. But the earlier definition is the approved one, so the history records the release with that.
+    /// data stay. Its entry in the history gets the earlier definition and software, because those keep running.
     pub(super) fn abandon(&mut self, mut operation: Operation) {
         let earlier_software = self.history.present().map(|release| release.software.clone());
         operation.release.software = earlier_software.unwrap_or_default();
@@ -107,7 +110,8 @@ impl Transition<'_> {
 
     /// Brings back the definition and the application's version that [`Self::begin_trial`] has replaced.
     fn revert_definition(&mut self, operation: &Operation) {
-        if operation.offer.is_some() {
+        let has_new_definition = operation.offer.is_some();
+        if has_new_definition {
             self.approve_for_all_at_once(operation.earlier_definition.clone());
         }
         if let Some(application) = &mut self.application {

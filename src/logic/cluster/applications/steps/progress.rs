@@ -1,17 +1,22 @@
-//! Carries out the steps of an operation that goes well: it begins, pauses the application, saves its data, and starts
-//! the new release on trial.
+//! Carries out the steps of an *operation* that goes well: an addition, update, rollback or restore of an application.
 //!
-//! An *operation* is an addition, update, rollback or restore of an application, which a process called the *worker*
-//! drives. It makes a *release*: a new *definition* (what the machines run), other data, or both. A definition takes
-//! effect when it is *approved*, and approvals are numbered by their *revision*. On each machine, a *guard* process
-//! installs it, and runs the application while it has a *grant*. [`super`] has the order of the steps.
+//! An operation makes a *release*: other data, a new *definition* of what the machines run, or both. A process called
+//! the *worker* drives it, and may *offer* the definition. That takes effect when it is *approved*, under the next
+//! *revision*. Each machine's *guard* process then installs it. The steps come in this order:
 //!
-//! # The application's goal
+//! | Method | New phase | What happens |
+//! |---|---|---|
+//! | `begin` | `Preparing` | The application still runs. |
+//! | `pause` | `Paused` | It stops. [`StateAtPause`] remembers what it was doing. |
+//! | `note_saved` | | The worker has saved the data. |
+//! | `begin_changing` | `Changing` | The worker changes the data, if it has to. |
+//! | `begin_trial` | `Trial` | The release is approved and starts, while clients wait. |
+//! | `on_check_passed` | the end, or `Verifying` | It has passed its first health check. |
 //!
-//! An application runs only with [`Goal::Run`]. The other goals differ in who starts it again. `Goal::Pause` is set by
-//! an operation, which also ends it. `Goal::Stop` is set by an operator, and outlasts the operation. `Goal::Halt` is
-//! set after a failure whose code could not be put back, and lasts until an operator or a new definition starts the
-//! application.
+//! For an application that runs on every machine, `begin_rolling` can take the place of `pause` to `begin_trial`.
+//!
+//! A [`Transition`] is one log entry (`index`) at work on copies of the application, its release `history` and its
+//! `approval`. The caller stores the operation that a step returns, and discards all copies after an error.
 
 use super::{OperationConflict, Transition};
 use crate::cluster::applications::operation::{DataState, Operation, StateAtPause, Worker};
@@ -22,7 +27,7 @@ use litefs_py_base::releases::{
 };
 
 impl Transition<'_> {
-    /// Creates the next release. It has the present definition and software until an `Offer` replaces them. `software`
+    /// Creates the next release. It has the present definition and software until the worker offers others. `software`
     /// is a description for people, such as the names of images, and is used only if the history has no release yet.
     pub(super) fn new_release(&self, kind: ReleaseKind, machine: &str, software: &str) -> Release {
         let present_software = self.history.present().map(|release| release.software.as_str());
@@ -93,9 +98,10 @@ impl Transition<'_> {
     /// Ends a stuck operation, and gives the restore that displaces it the paused application and the saved data.
     fn displace_stuck_operation(&mut self, restore: &mut Operation, stuck: Operation) {
         restore.phase = OperationPhase::Paused;
+        // The restore inherits data that the stuck operation has left half changed.
         restore.data_state = DataState::Inherited;
         restore.state_at_pause = stuck.state_at_pause;
-        // Data that were saved in a local copy, and not in the backup, belong to the stuck operation's machine.
+        // A local copy of the data belongs to the stuck operation's machine, so the restore forgets it.
         restore.saved_in = stuck.saved_in.filter(|saved_in| *saved_in != Before::Copy);
         restore.release.data_before_ms = stuck.release.data_before_ms;
         if let Some(state) = self.history.saved.get(&stuck.release.number).cloned() {
@@ -113,15 +119,20 @@ impl Transition<'_> {
         let has_failed_release =
             self.history.present().is_some_and(|release| release.outcome == ReleaseOutcome::Failed);
         let is_serving = application.all_grants().any(|grant| grant.is_ready);
+        // The application's `goal` says whether it should run, and if not, why.
         operation.state_at_pause = if application.goal == Goal::Stop {
+            // An operator has stopped it, which outlasts the operation.
             StateAtPause::Stopped
         } else if application.goal == Goal::Halt {
+            // An earlier update has failed, and its code could not be put back.
             StateAtPause::Halted
         } else if !is_serving && (has_failed_release || application.keeps_failing()) {
+            // It should run, but fails, so there is no working release to return to.
             StateAtPause::Broken
         } else {
             StateAtPause::Working
         };
+        // A failure brings back the application's own version number, below which no machine may start it.
         operation.earlier_version.clone_from(&application.version);
         if operation.state_at_pause != StateAtPause::Stopped {
             application.stop_with_goal(Goal::Pause);
@@ -129,7 +140,7 @@ impl Transition<'_> {
     }
 
     /// Records that the worker has saved the data of the paused application.
-    pub(super) fn save(
+    pub(super) fn note_saved(
         &mut self,
         operation: &mut Operation,
         saved_in: Before,
@@ -195,31 +206,19 @@ impl Transition<'_> {
     /// Puts the new release into effect, and returns the operation in the phase `Trial`. If no machine is going to
     /// start the release, this ends the operation as `Untested`, and returns `None`.
     pub(super) fn begin_trial(&mut self, mut operation: Operation) -> Option<Operation> {
-        let has_guards =
-            self.application.as_ref().is_some_and(|application| !application.guards.is_empty());
-        if operation.offer.is_some() {
-            self.approve_for_all_at_once(operation.release.definition.clone());
-            // A new definition starts a halted application. `Broken` says that there is no working release to return
-            // to if this trial fails too.
-            if operation.state_at_pause == StateAtPause::Halted {
-                operation.state_at_pause = StateAtPause::Broken;
-            }
-        }
+        let will_be_started = self.will_be_started(&operation);
+        self.approve_offer(&mut operation);
         self.note_that_data_may_change(&operation);
         self.unpause(&operation);
         if let Some(application) = &mut self.application {
+            // The leader counts the starts from here on, and fails a release that needs too many.
             operation.grant_count_at_approval = application.grant_count;
             // No machine may start an older version of the application than `version`. A rollback does so on purpose.
             if operation.release.kind == ReleaseKind::Rollback {
                 application.version = None;
             }
         }
-
-        let stays_stopped =
-            matches!(operation.state_at_pause, StateAtPause::Stopped | StateAtPause::Halted);
-        // With a new definition, guards report once they have installed it. Without one, they have to exist already.
-        let lacks_guards = operation.offer.is_none() && !has_guards;
-        if stays_stopped || lacks_guards {
+        if !will_be_started {
             self.end(operation, ReleaseOutcome::Untested);
             return None;
         }
@@ -227,9 +226,34 @@ impl Transition<'_> {
         Some(operation)
     }
 
+    /// Whether a machine is going to start the operation's release once the pause ends.
+    fn will_be_started(&self, operation: &Operation) -> bool {
+        if operation.state_at_pause == StateAtPause::Stopped {
+            return false;
+        }
+        // A new definition starts even a halted application, and guards appear once they have installed it.
+        if operation.offer.is_some() {
+            return true;
+        }
+        let has_guards =
+            self.application.as_ref().is_some_and(|application| !application.guards.is_empty());
+        operation.state_at_pause != StateAtPause::Halted && has_guards
+    }
+
+    /// Approves the operation's new definition, if it has one. A halted application then counts as merely broken: it is
+    /// started, but has no working release to return to if this one fails too.
+    fn approve_offer(&mut self, operation: &mut Operation) {
+        if operation.offer.is_some() {
+            self.approve_for_all_at_once(operation.release.definition.clone());
+            if operation.state_at_pause == StateAtPause::Halted {
+                operation.state_at_pause = StateAtPause::Broken;
+            }
+        }
+    }
+
     /// Handles the first passed health check of the new release. Returns the operation if its worker still has to
     /// compare the application with the *original*, the installation that an addition replaces.
-    pub(super) fn pass(&mut self, mut operation: Operation) -> Option<Operation> {
+    pub(super) fn on_check_passed(&mut self, mut operation: Operation) -> Option<Operation> {
         let replaces_original = operation.saved_in == Some(Before::Original);
         if replaces_original && operation.worker.is_some() {
             operation.phase = OperationPhase::Verifying;

@@ -24,7 +24,7 @@ use litefs_py_store::SqliteFile;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IgnoredPrograms {
     Nobody,
-    /// This process, if it is the only one with connections and does not write.
+    /// This process, if the database is in WAL mode, and the process is the only one with connections and does not write.
     Process(u32),
     /// Programs that have the main file open without using SQLite on it.
     PlainHandles,
@@ -63,23 +63,23 @@ impl FileConversion {
     }
 
     /// Returns the name of a node that uses this path in a way that `is_relevant` accepts, or `None` if there is none.
-    /// The local programs in `except` do not count. An unreachable node is ignored. That is safe, because the log
-    /// refuses that node's commits once the database is deleted.
+    /// The local programs in `ignored` do not count. Nor does an unreachable node. That is safe, because the log refuses
+    /// that node's commits once the database is deleted.
     pub fn node_using(
         &self,
         name: &DatabaseName,
         is_relevant: fn(Usage) -> bool,
-        except: IgnoredPrograms,
+        ignored: IgnoredPrograms,
     ) -> Result<Option<String>, TransferError> {
         let shared = self.catalog.shared();
-        let is_excepted = self.catalog.find(name).is_some_and(|database| match except {
+        // If the local users of a database at this path are all ignored, no local use of the path counts.
+        let is_local_use_ignored = self.catalog.find(name).is_some_and(|database| match ignored {
             IgnoredPrograms::Nobody => false,
             IgnoredPrograms::Process(pid) => database.is_wal() && database.state().is_idle_in(pid),
             IgnoredPrograms::PlainHandles => !database.is_used_by_sqlite(),
             IgnoredPrograms::Anybody => true,
         });
-        // An exception needs a database at this path, and then covers all local use of the path.
-        if !is_excepted && is_relevant(self.usage_here(name)) {
+        if !is_local_use_ignored && is_relevant(self.usage_here(name)) {
             return Ok(Some(shared.name_or_id(shared.group.own_id())));
         }
         MemberSurvey::new(shared).user_elsewhere(name, is_relevant)
@@ -111,8 +111,9 @@ impl FileConversion {
     ) -> Result<bool, TransferError> {
         let shared = self.catalog.shared();
         let make_command = |id| Command::DeleteAt { id, database: name.clone(), incarnation, base };
-        // The handles of its files are saved now, because the database is gone after the deletion.
-        let open_files = self
+        // If programs have the database open, its wal-index is invalidated after the deletion. By then the database is gone,
+        // so the daemon takes its descriptors now.
+        let files_to_invalidate = self
             .catalog
             .find(name)
             .filter(|database| database.has_open_handles())
@@ -127,7 +128,7 @@ impl FileConversion {
         // A program that still has the database open gets no lock any more. SQLite takes every refused lock for "busy",
         // and would retry for minutes. With an invalidated wal-index, the program gets an error at once.
         if is_deleted
-            && let Some(files) = open_files
+            && let Some(files) = files_to_invalidate
             && let Err(error) = files.invalidate_index()
         {
             tracing::debug!(database = %name, %error, "cannot close the wal-index of a deleted database");
@@ -135,18 +136,18 @@ impl FileConversion {
         Ok(is_deleted)
     }
 
-    /// Removes a database to which nothing was committed, unless a program that `except` does not cover has it open.
-    /// Unlike in [`Self::node_using`], no single process is excepted. Returns whether the database was removed.
-    pub fn discard_empty(&self, name: &DatabaseName, except: IgnoredPrograms) -> bool {
+    /// Removes a database to which nothing was committed, if all programs that have it open are `ignored`. Unlike in
+    /// [`Self::node_using`], no single process is ignored. Returns whether the database was removed.
+    pub fn discard_empty(&self, name: &DatabaseName, ignored: IgnoredPrograms) -> bool {
         let is_deleted = self.catalog.find(name).is_some_and(|database| {
-            let is_needed = match except {
+            let is_local_use_ignored = match ignored {
                 IgnoredPrograms::Nobody | IgnoredPrograms::Process(_) => {
-                    database.has_open_handles()
+                    !database.has_open_handles()
                 }
-                IgnoredPrograms::PlainHandles => database.is_used_by_sqlite(),
-                IgnoredPrograms::Anybody => false,
+                IgnoredPrograms::PlainHandles => !database.is_used_by_sqlite(),
+                IgnoredPrograms::Anybody => true,
             };
-            !is_needed && database.state().delete_if_only_here()
+            is_local_use_ignored && database.state().delete_if_only_here()
         });
         if is_deleted {
             self.catalog.remove(name);
