@@ -102,6 +102,11 @@ impl Job {
 impl Upload {
     /// Continues the database's line if that is possible, and otherwise begins a new one.
     fn run(&mut self, context: &UploadContext) -> Result<(), BackupError> {
+        // A new leader's first file in an inherited line, the *bridge*, can be sent only once: after a failure it may
+        // still arrive, and a second one would overlap it. So that line is given up.
+        if self.writer.as_ref().is_some_and(LineWriter::has_unconfirmed_bridge) {
+            self.writer = None;
+        }
         let mut pause = self.pause.take();
         if self.writer.is_none() {
             // Without a writer, the job makes requests to the target before it reads the database. Commits must not
@@ -109,11 +114,6 @@ impl Upload {
             pause = None;
         }
         self.resume_inherited_line(context)?;
-        // A new leader's first file in an inherited line, the *bridge*, can be sent only once: after a failure it may
-        // still arrive, and a second one would overlap it. So that line is given up.
-        if self.writer.as_ref().is_some_and(LineWriter::has_unconfirmed_bridge) {
-            self.writer = None;
-        }
         if let Some(writer) = &mut self.writer
             && writer.extend(context, pause)? == ExtendOutcome::Done
         {
