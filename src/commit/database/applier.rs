@@ -25,12 +25,12 @@ const LONG_READ: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy)]
 pub struct Applier<'a> {
     storage: &'a Storage,
-    monitor: &'a StateMonitor,
+    state: &'a StateMonitor,
 }
 
 impl<'a> Applier<'a> {
-    pub fn new(storage: &'a Storage, monitor: &'a StateMonitor) -> Self {
-        Self { storage, monitor }
+    pub fn new(storage: &'a Storage, state: &'a StateMonitor) -> Self {
+        Self { storage, state }
     }
 
     /// Writes one transaction into the files. The gate has given the daemon the write lock for it.
@@ -56,14 +56,14 @@ impl<'a> Applier<'a> {
         progress: Progress<'_>,
     ) -> Result<(), StoreError> {
         // While the log is replayed at the start, there are no readers, so the pages go straight into the database file.
-        let is_serving = self.monitor.lock().gate.is_open_to_applications();
+        let is_serving = self.state.lock().gate.is_open_to_applications();
         let uses_wal = is_serving && self.storage.mode() == JournalMode::Wal;
         if uses_wal && queued.page_size == self.storage.store().page_size() {
             // No application can begin a checkpoint during the append, but one may have begun earlier. Its SQLite may
             // have the WAL-reset bug, in which a restart of the WAL during a checkpoint corrupts the database. So the WAL
             // is not restarted then. Waiting for the checkpoint could deadlock: it may be waiting for the write lock,
             // which no application gets before this transaction is applied.
-            let may_restart = !self.monitor.lock().gate.locks().is_app_checkpointing();
+            let may_restart = !self.state.lock().gate.locks().is_app_checkpointing();
             self.storage.store().append(reader, queued.entry, may_restart)?;
         } else {
             if uses_wal {
@@ -97,7 +97,7 @@ impl<'a> Applier<'a> {
             // transaction, and no later one is applied.
             return;
         }
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         if state.gate.stage == LifeStage::Deleted {
             // The files were removed while the entry was being applied.
             state.gate.stop_applying();
@@ -115,7 +115,7 @@ impl<'a> Applier<'a> {
             u64::from(self.storage.store().pages()) * u64::from(self.storage.store().page_size());
         state.gate.mark_lost(former_bytes);
         // Wake those who wait for this entry, so that they check the database's state again.
-        self.monitor.notify_applied();
+        self.state.notify_progress();
     }
 
     /// Logs which programs have kept the queue waiting for [`LONG_READ`]. Readers block it only if the database has a
@@ -170,11 +170,11 @@ mod tests {
             payload: commit.payload,
             since: Duration::ZERO,
         };
-        let applier = Applier::new(&database.storage, &database.monitor);
+        let applier = Applier::new(&database.storage, &database.state);
         let error = applier.apply(&queued).unwrap_err();
         assert!(matches!(error, StoreError::Diverged { found, .. } if found == commit.new));
         applier.handle_failure(&queued, &error);
-        assert!(database.monitor.is_lost());
-        assert_eq!(database.monitor.incarnation(), Some(Incarnation(1)));
+        assert!(database.state.is_lost());
+        assert_eq!(database.state.incarnation(), Some(Incarnation(1)));
     }
 }

@@ -1,19 +1,20 @@
 //! Runs the daemon's checkpoints, which copy the WAL's pages into the database file.
 //!
-//! The daemon checkpoints with its bundled SQLite, so that no setting of a program weakens the rules below. There are
+//! The daemon checkpoints with its bundled SQLite, whose settings no program can weaken. There are
 //! three occasions, and all lead to [`Database::run_checkpoint`]:
 //!
 //! - The WAL has grown, or is read often ([`Database::checkpoint_now`]).
-//! - A program asks for SQLite's checkpoint lock ([`Database::checkpoint_for`]).
+//! - A program asks for SQLite's checkpoint lock ([`Database::checkpoint_before_granting_lock`]).
 //! - The Raft log is about to be purged ([`Database::make_durable`]).
 //!
 //! The caller first takes a [`CheckpointTurn`], never under the database's mutex. All calls may block.
 //!
 //! # Rules
 //! - **The file is never ahead of the log.** The Raft log's commit index is durable before pages are copied, so the log
-//!   replays at least what the file has. The store's `checkpoints().run` syncs that index first.
+//!   replays at least what the file has. The store's `checkpoints().run` syncs that index first. A program's SQLite also
+//!   copies pages once it has the checkpoint lock, so the index is synced again before that program's first write.
 //! - **The log is purged last:** after the pages are copied, and the file, its directory and the store's metadata are
-//!   synced.
+//!   synced. Pages that a reader keeps out of the file are saved in a side file instead.
 //! - **No checkpoint while there is a tail.** Some commits are written to the WAL before the log has accepted them, as
 //!   with write-behind. They are *pending*, and their frames are the *tail*. While there is one, the *gate* (the state
 //!   machine with the database's locks) keeps SQLite's checkpoint lock taken. So nothing is copied, the WAL is not
@@ -53,12 +54,12 @@ impl Database {
         }
     }
 
-    /// Runs a checkpoint for the application that has asked for SQLite's checkpoint lock, and then grants that lock.
+    /// Runs a checkpoint for the program that has asked for SQLite's checkpoint lock, and then grants that lock.
     /// `id` is its lock request.
-    pub(super) fn checkpoint_for(self: &Arc<Self>, id: RequestId) {
-        // With the lock, the application's SQLite copies pages from the WAL into the file too. The file must not get ahead
-        // of what the Raft log replays after a power loss, and only the daemon's checkpoint ensures that. So the
-        // application gets the lock only after the daemon's checkpoint has succeeded, and never while one is running.
+    pub(super) fn checkpoint_before_granting_lock(self: &Arc<Self>, id: RequestId) {
+        // With the lock, the program's SQLite copies pages from the WAL into the file too. The file must not get ahead
+        // of what the Raft log replays after a power loss. So the program gets the lock only after the daemon's
+        // checkpoint has succeeded, and never while one is running.
         let turn = self.checkpointer.try_lock_for(self.shared.settings.current().lock_wait);
         let outcome = match turn {
             Some(turn) => self.run_checkpoint(&turn),
@@ -75,19 +76,18 @@ impl Database {
                 }
             } else if let Some(request) = state.requests.find(id) {
                 // The program's first write to the file has to sync the log's commit index again.
-                state.commit_index_synced_at = None;
+                state.entry_at_commit_index_sync = None;
                 self.step_gate(state, Event::Checkpointed { id, request }, deferred);
             }
         });
     }
 
-    /// Copies everything up to the log entry `up_to` into the database file, syncs it, and records that. The log can
-    /// then be purged without dropping an entry that the file lacks.
+    /// Makes everything up to the log entry `up_to` durable, in the database file or else in a side file, and records
+    /// that. The log can then be purged without dropping an entry that the files lack.
     pub fn make_durable(&self, up_to: EntryId) -> Result<(), StoreError> {
         let turn = self.checkpointer.lock();
         match self.run_checkpoint(&turn) {
-            // A frozen application with a lock must not prevent a purge. The call below then saves the pages that could
-            // not be copied in a separate file beside the database.
+            // A frozen program with a lock must not prevent a purge, so its pages go to the side file.
             Err(StoreError::Busy { .. }) => {}
             done => done?,
         }
@@ -107,7 +107,7 @@ impl Database {
     /// Until the returned guard is dropped, new commits wait for the log instead of becoming pending.
     pub(crate) fn try_drain_tail(&self) -> Suspension {
         let suspension = self.shared.pending.suspend(Some(&self.name));
-        if self.monitor.lock().gate.tail != Tail::Empty {
+        if self.state.lock().gate.tail != Tail::Empty {
             self.shared.start_flush(&self.name);
             // Waiting is useless without a quorum.
             self.wait_until(Instant::now() + TAIL_TIMEOUT, |gate| {
@@ -129,12 +129,13 @@ impl Database {
         count(&storage.shared().counters.checkpoints);
         let sizes = storage.store().sizes()?;
         turn.note_checkpoint(sizes.frames);
-        let is_kept_by_reader = sizes.backfilled < sizes.frames
+        let is_large_and_not_copied = sizes.backfilled < sizes.frames
             && sizes.wal > storage.shared().settings.current().wal_warn_bytes;
-        if is_kept_by_reader && storage.error_log().may_warn("a WAL that is kept") {
+        let rate_limit_key = "a WAL that is kept";
+        if is_large_and_not_copied && storage.error_log().may_warn(rate_limit_key) {
             tracing::warn!(
                 database = %storage.name(), bytes = sizes.wal,
-                readers = ?self.monitor.lock().gate.locks().reader_pids(),
+                readers = ?self.state.lock().gate.locks().reader_pids(),
                 "the WAL is kept by a long read transaction; it cannot be reused until that ends"
             );
         }
@@ -158,7 +159,7 @@ impl Database {
             return Ok(());
         }
         let deadline = Instant::now() + WRITERS_PAUSE_MAX;
-        self.monitor.lock().are_writers_paused = true;
+        self.state.lock().are_writers_paused = true;
         self.wait_until(deadline, |gate| !gate.has_writer());
         // The restart is busy while readers use the WAL, so it is tried again until the deadline.
         let restarted = loop {
@@ -169,14 +170,14 @@ impl Database {
                 done => break done.map(drop),
             }
         };
-        self.monitor.lock().are_writers_paused = false;
+        self.state.lock().are_writers_paused = false;
         restarted
     }
 
     /// Blocks until the deadline, or until `condition` holds. It is tested again after each event of the gate.
     fn wait_until(&self, deadline: Instant, condition: impl Fn(&Gate) -> bool) {
-        let mut state = self.monitor.lock();
-        while !condition(&state.gate) && self.monitor.wait_for_step(&mut state, deadline) {}
+        let mut state = self.state.lock();
+        while !condition(&state.gate) && self.state.wait_for_step(&mut state, deadline) {}
     }
 }
 

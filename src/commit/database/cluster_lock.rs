@@ -26,7 +26,7 @@ impl Database {
             Some(leader) => {
                 // If the previous leader never answered, its daemon may be restarting while a program on its node holds
                 // the lock. The new leader is told first, so that it reserves the lock for that node.
-                let silent_leader = self.monitor.lock().unresponsive_leader.other_than(leader);
+                let silent_leader = self.state.lock().unresponsive_leader.other_than(leader);
                 if let Some(silent_leader) = silent_leader
                     && !calls.report_unresponsive_leader(current.term, leader, silent_leader).await
                 {
@@ -38,7 +38,7 @@ impl Database {
             }
             None => LockAnswer::NotLeader,
         };
-        self.monitor.lock().unresponsive_leader.note_answer(current.leader, answer);
+        self.state.lock().unresponsive_leader.note_answer(current.leader, answer);
         match answer {
             LockAnswer::Granted { index } => {
                 return self.step(Event::ClusterLockGranted { ticket, term: current.term, index });
@@ -61,7 +61,7 @@ impl Database {
             let answer =
                 LeaderCalls::new(&database.shared, &database.name).ask_lock_holder(leader).await;
             let holder = answer.map(|(node, program)| LockHolder::from_program(node, program));
-            database.monitor.lock().holders.set_remote(holder);
+            database.state.lock().holders.set_remote(holder);
         });
     }
 }

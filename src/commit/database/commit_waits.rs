@@ -25,7 +25,9 @@ use crate::settings::Settings;
 pub fn verdict_timeout(settings: &Settings, withheld: &Withheld) -> Option<Duration> {
     match withheld {
         Withheld::WalWrite { .. } => settings.commit_timeout,
-        Withheld::Journal { end: JournalOperation::NoJournal, .. } => Some(settings.unlink_timeout),
+        Withheld::Journal { operation: JournalOperation::NoJournal, .. } => {
+            Some(settings.unlink_timeout)
+        }
         Withheld::Journal { .. } => settings.directory_timeout(),
     }
 }
@@ -57,9 +59,9 @@ impl Database {
     /// repeats its request.
     fn interrupt_writer(self: &Arc<Self>) {
         self.with_state(|state, deferred| {
-            let withheld = state.stage().and_then(CommitStage::withheld);
-            if let Some(answer) = withheld.and_then(Withheld::take_repeatable_answer) {
-                deferred.answer_operation(answer, Err(Errno(libc::EINTR)));
+            let withheld = state.commit_stage_mut().and_then(CommitStage::withheld);
+            if let Some(reply) = withheld.and_then(Withheld::take_repeatable_reply) {
+                deferred.answer_operation(reply, Err(Errno(libc::EINTR)));
             }
         });
     }

@@ -1,59 +1,59 @@
 //! Takes a COMMIT from its last file operation to its proposal for the Raft log.
 //!
 //! That operation is the *commit point*: the write of the commit frame in WAL mode, or the end of the rollback journal.
-//! It is *withheld*, so the program's thread waits in the kernel while these steps run:
+//! The daemon *withholds* it, so the program's thread waits in the kernel. [`Database::begin_commit`] gets it as a
+//! [`Withheld`], and the transaction then goes through up to three [`CommitStage`]s:
 //!
-//! 1. If the WAL has a *tail* of earlier commits that the log has not decided yet, as with write-behind, the COMMIT
-//!    waits for them ([`Database::propose_after_tail`]).
-//! 2. The changed pages are encoded in LTX, LiteFS's file format for a transaction ([`Database::encode`]).
-//! 3. The transaction is sent to the leader ([`Database::propose`]).
-//! 4. The log accepts or refuses it, which is the *verdict*. [`super::verdicts`] then answers the withheld operation.
+//! | Stage | When | Who has the `Withheld` | What follows |
+//! |---|---|---|---|
+//! | `BehindTail` | The WAL has a tail. | The stage | [`Database::continue_after_tail`] starts over. |
+//! | `Building` | The transaction is large. | The task that encodes it | [`Database::propose_or_reply`] |
+//! | `Proposed` | It is encoded, and changes something. | The stage | [`super::verdicts`] replies to the program. |
+//!
+//! The *tail* is earlier commits that were written to the WAL before the log had accepted or refused them.
 //!
 //! Everything that can fail, such as reserving space and reading the pages, happens before the proposal, because a
 //! committed transaction cannot be taken back.
 //!
-//! The methods run under the database's mutex. They leave answers and slow work in `deferred`, which runs when the mutex
-//! is released. The *gate* is the state machine with the database's locks, and its `hold` is the holder of the write lock.
+//! The methods run under the database's mutex. They leave replies and slow work in `deferred`, which runs when the mutex
+//! is released. They report each event to the *gate*, the state machine with the database's locks.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
-use super::commit_waits::verdict_timeout;
 use super::deferred::Deferred;
+use super::exclusive_use;
 use super::lifecycle::Database;
-use super::ltx_builder::{BuiltTransaction, LtxBuilder, PageSource, is_large};
-use super::prerequisites::Prerequisites;
-use super::staging::payload_bytes;
+use super::ltx_builder::{BuiltTransaction, LtxBuilder};
+use super::page_source::PageSource;
 use super::state::State;
 use super::withheld::{CommitStage, JournalOperation, OperationReply, Withheld};
-use super::{exclusive_use, locking, restart_state};
-use crate::consensus::wait_limit::WaitLimit;
 use crate::file_api::{Errno, FileKind};
+use crate::settings::Settings;
 use litefs_py_base::{Position, panics};
-use litefs_py_logic::cluster::{Command, Commit};
 use litefs_py_logic::gate::{self, Tail};
 
 impl Database {
     /// Withholds the operation that completes a transaction, and proposes the transaction.
-    pub(super) fn commit(
+    pub(super) fn begin_commit(
         self: &Arc<Self>,
         state: &mut State,
         mut withheld: Withheld,
         deferred: &mut Deferred,
     ) {
         let Some(transaction) = &mut state.transaction else {
-            return deferred.fail(withheld, Errno(libc::EIO));
+            return deferred.fail_withheld(withheld, Errno(libc::EIO));
         };
-        // The journal mode and the change counter in the first page also concern the other nodes, and may need adjusting.
-        if let Withheld::Journal { commit, .. } = &mut withheld
-            && let Err(error) = transaction.prepare_first_page(&self.store, commit)
+        // The other nodes need a header that keeps its WAL mode and has a new change counter, which SQLite may not write.
+        if let Withheld::Journal { changes, .. } = &mut withheld
+            && let Err(error) = transaction.prepare_first_page(&self.store, changes)
         {
             // The gate has not heard of the commit point, so the transaction stays open for SQLite's rollback.
-            return deferred.fail(withheld, self.storage.error_log().errno(&error));
+            return deferred.fail_withheld(withheld, self.storage.error_log().errno(&error));
         }
         self.step_gate(state, gate::Event::CommitPoint, deferred);
-        // The daemon may have restarted during this COMMIT, and its predecessor has proposed the transaction.
-        if state.stage().is_some_and(|stage| stage.is_inherited()) {
+        // After a restart of the daemon, the kernel sends the withheld operation again. If the previous daemon has
+        // proposed the transaction, it must not be proposed twice.
+        if state.inherited_stage_mut().is_some() {
             return self.on_resent_operation(state, withheld, deferred);
         }
         self.build_and_propose(state, withheld, deferred);
@@ -67,169 +67,111 @@ impl Database {
         deferred: &mut Deferred,
     ) {
         let Some(transaction) = &mut state.transaction else {
-            return deferred.fail(withheld, Errno(libc::EIO));
+            return deferred.fail_withheld(withheld, Errno(libc::EIO));
         };
         if state.gate.tail != Tail::Empty {
             transaction.stage = CommitStage::BehindTail(withheld);
-            return self.propose_after_tail(writer_pid(state));
+            return self.wait_for_tail_in_background(state.writer_pid());
         }
         let base = transaction.base;
         let settings = self.shared.settings.current();
         if !is_large(&withheld, &settings, self.store.page_size()) {
             let built = self.encode(base, &withheld);
-            return self.propose_or_answer(state, withheld, built, deferred);
+            return self.propose_or_reply(state, withheld, built, deferred);
         }
         // A large transaction is encoded without the mutex, which readers need.
-        if let Some(stage) = state.stage() {
-            *stage = CommitStage::Building;
-        }
+        transaction.stage = CommitStage::Building;
         deferred.task(self, move |database| {
             let built = database.encode(base, &withheld);
             database.with_state(|state, deferred| {
-                database.propose_or_answer(state, withheld, built, deferred);
+                database.propose_or_reply(state, withheld, built, deferred);
             });
         });
     }
 
-    /// Continues the COMMIT of the process `pid` when the tail has its verdict, because only then is the position known
-    /// on which the transaction builds. The COMMIT fails if the tail is refused, or the wait is cut short.
-    fn propose_after_tail(self: &Arc<Self>, pid: u32) {
+    /// Schedules [`Self::continue_after_tail`] for when the log has decided the tail, because only then is it known what
+    /// the transaction builds on. The wait ends early at the timeout, or if the process `pid` is killed.
+    fn wait_for_tail_in_background(self: &Arc<Self>, pid: u32) {
         self.shared.start_flush(&self.name);
         let limit = self.wait_limit(pid, self.shared.settings.current().commit_timeout);
-        let this = Arc::clone(self);
-        let continue_commit = move || {
-            this.with_state(|state, deferred| {
-                let withheld = state.stage().and_then(CommitStage::take_behind_tail);
-                let Some(withheld) = withheld else { return };
-                if state.gate.tail == Tail::Empty {
-                    return this.build_and_propose(state, withheld, deferred);
-                }
-                // The tail was refused, or is still undecided at the end of the wait.
-                deferred.fail(withheld, Errno(libc::EIO));
-                this.end_failed(state, gate::Event::Refused, deferred);
-            });
-        };
         let this = Arc::clone(self);
         self.shared.runtime.spawn(async move {
             tokio::select! {
                 biased;
-                () = this.monitor.until_tail_is_decided() => {}
+                () = this.state.until_tail_is_decided() => {}
                 () = limit.until_reached() => {}
             }
+            let continue_commit = move || {
+                this.with_state(|state, deferred| this.continue_after_tail(state, deferred));
+            };
             tokio::task::spawn_blocking(panics::watch(continue_commit));
         });
     }
 
-    /// Encodes the transaction on top of the position (transaction number and checksum) `base`. Returns `None` if it
-    /// changes nothing.
+    /// Ends the stage `BehindTail`.
+    fn continue_after_tail(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
+        let withheld = state.commit_stage_mut().and_then(CommitStage::take_behind_tail);
+        let Some(withheld) = withheld else { return };
+        if state.gate.tail == Tail::Empty {
+            self.build_and_propose(state, withheld, deferred);
+        } else {
+            // The tail was refused, or is still undecided at the end of the wait.
+            self.abort_commit(state, withheld, Errno(libc::EIO), deferred);
+        }
+    }
+
+    /// Encodes the changed pages in LTX, LiteFS's file format for a transaction. `base` is the position (transaction
+    /// number and checksum) on which the transaction builds. Returns `None` if it changes nothing.
     pub(super) fn encode(
         &self,
         base: Position,
         withheld: &Withheld,
     ) -> Result<Option<BuiltTransaction>, Errno> {
         // The daemon's own switch to WAL mode must not change the file's modification time.
-        let keeps_time = self.wal_switch.is_running();
+        let keeps_modification_time = self.wal_switch.is_running();
         LtxBuilder {
             storage: &self.storage,
             source: PageSource::from_withheld(withheld),
             base,
-            keeps_time,
+            keeps_modification_time,
         }
         .build()
     }
 
-    /// Proposes the result of [`Self::encode`], or answers at once if that has failed or found no change.
-    fn propose_or_answer(
+    /// Proposes the result of [`Self::encode`], or replies at once if that has failed or found no change.
+    fn propose_or_reply(
         self: &Arc<Self>,
         state: &mut State,
         withheld: Withheld,
         built: Result<Option<BuiltTransaction>, Errno>,
         deferred: &mut Deferred,
     ) {
-        let has_lost_lock = self.lost_lock_check(state);
-        let errno = match built {
-            Ok(Some(built)) if !has_lost_lock() => {
-                return self.propose(state, withheld, built, has_lost_lock, deferred);
-            }
+        // The writer may have had an `flock` on an ordinary file, and lost it while this node was cut off.
+        let has_lost_file_lock = self.lost_file_lock_check(state);
+        match built {
+            Err(errno) => self.abort_commit(state, withheld, errno, deferred),
             // It was a ROLLBACK, or it wrote the same pages again.
-            Ok(None) => return self.finish_unchanged(state, withheld, deferred),
-            Ok(Some(_)) => Errno(libc::EIO),
-            Err(errno) => errno,
-        };
-        deferred.fail(withheld, errno);
-        self.end_failed(state, gate::Event::Refused, deferred);
+            Ok(None) => self.finish_unchanged(state, withheld, deferred),
+            Ok(Some(_)) if has_lost_file_lock() => {
+                self.abort_commit(state, withheld, Errno(libc::EIO), deferred);
+            }
+            Ok(Some(built)) => self.propose(state, withheld, built, has_lost_file_lock, deferred),
+        }
     }
 
-    /// Returns a test of whether the writer has lost its `flock` or `fcntl` lock on an ordinary file, because this node
-    /// was cut off for too long. It must not commit then: the lock's next holder may be doing the same work.
-    fn lost_lock_check(self: &Arc<Self>, state: &State) -> impl Fn() -> bool + Send + Sync + use<> {
-        // This is `None` if the daemon itself is the writer.
-        let program = state.gate.hold.filter(|hold| hold.application().is_some());
-        let this = Arc::clone(self);
-        move || program.is_some_and(|hold| locking::has_lost_lock(&this.storage, hold.pid))
-    }
-
-    /// Hands the transaction to the proposer. That runs the `preparation`, takes an id, sends the command that
-    /// `make_command` makes for the id, and reports the outcome.
-    fn propose(
+    /// Fails a COMMIT that the gate knows of. For the gate, that is the same as a refusal by the log.
+    pub(super) fn abort_commit(
         self: &Arc<Self>,
         state: &mut State,
         withheld: Withheld,
-        built: BuiltTransaction,
-        has_lost_lock: impl Fn() -> bool + Send + Sync + 'static,
+        errno: Errno,
         deferred: &mut Deferred,
     ) {
-        let Some(transaction) = state.transaction.as_mut() else {
-            return deferred.fail(withheld, Errno(libc::EIO));
-        };
-        let timeout = verdict_timeout(&self.shared.settings.current(), &withheld);
-        // The kernel keeps the directory locked for as long as it waits for an unlink.
-        let locks_directory =
-            matches!(withheld, Withheld::Journal { end: JournalOperation::Unlink, .. });
-        transaction.stage = CommitStage::Proposed { withheld, preview: built.preview };
-        let limit = WaitLimit {
-            has_lost_lock: Some(Arc::new(has_lost_lock)),
-            ..self.wait_limit(writer_pid(state), timeout)
-        };
-        let bytes = payload_bytes(&built.payload);
-        let Prerequisites { preparation, batch } = Prerequisites::collect(
-            &self.shared,
-            &self.name,
-            &built.payload,
-            timeout,
-            locks_directory,
-        );
-
-        let database = self.name.clone();
-        let incarnation = state.gate.incarnation;
-        let this = Arc::clone(self);
-        let make_command = move |id| {
-            // The id is recorded before it can be committed, so that the next daemon can ask for its verdict.
-            restart_state::record_proposal(&this.store, id, built.new);
-            // A writer is *fenced* when a newer instance of its application has taken over, and must not commit then.
-            // This is checked after the id was taken, because a fence that comes later makes the log refuse that id.
-            if this.is_writer_fenced.load(Ordering::SeqCst) {
-                return Command::Abandon { id };
-            }
-            let commit = Commit {
-                id,
-                database,
-                incarnation,
-                base: built.base,
-                new: built.new,
-                page_size: built.page_size,
-                pages: built.pages,
-                payload: built.payload,
-            };
-            match batch {
-                Some(batch) => Command::RecordsAndCommit { batch, commit },
-                None => Command::Commit(commit),
-            }
-        };
-        self.shared.proposer.submit(preparation, make_command, limit, self.outcome_callback(bytes));
+        deferred.fail_withheld(withheld, errno);
+        self.finish_failed_commit(state, gate::Event::Refused, deferred);
     }
 
-    /// Performs the withheld operation of a transaction that changes nothing, and so needs no verdict.
+    /// Performs the withheld operation of a transaction that changes nothing, and so need not go to the log.
     fn finish_unchanged(
         self: &Arc<Self>,
         state: &mut State,
@@ -242,34 +184,38 @@ impl Database {
                 let result = self.storage.write_bytes(FileKind::Wal, offset, &data).map(|()| len);
                 deferred.answer(reply, result);
             }
-            Withheld::Journal { end, answer, .. } => {
-                self.discard_and_end_journal(end, answer, deferred);
+            Withheld::Journal { operation, reply, .. } => {
+                self.discard_and_end_journal(operation, reply, deferred);
             }
         }
         self.step_gate(state, gate::Event::NothingChanged, deferred);
         // Under `locking_mode=EXCLUSIVE`, no lock request announces the next transaction, so it begins here.
-        exclusive_use::restart_after_unchanged(&self.storage, state);
+        exclusive_use::begin_after_unchanged(&self.storage, state);
     }
 
-    /// Ends a journal whose transaction changed nothing, and discards the overlay with its uncommitted pages. Discarding
-    /// also drops the kernel's cache of those pages, which may block, so it runs as a deferred task.
+    /// Ends a journal whose transaction changed nothing. The pages that it wrote are in the *overlay*, a layer above the
+    /// database file, and are discarded. That also drops the kernel's cache of them, which may block, so a task does it.
     pub(super) fn discard_and_end_journal(
         self: &Arc<Self>,
-        end: JournalOperation,
-        answer: OperationReply,
+        operation: JournalOperation,
+        reply: OperationReply,
         deferred: &mut Deferred,
     ) {
         deferred.task(self, move |database| {
             database.store.overlay().discard();
-            answer.give(end.perform(&database.storage));
+            reply.send(operation.perform(&database.storage));
         });
     }
 }
 
-/// The process id of the holder of the write lock. It is 0 if there is no holder, or if the process is outside the
-/// daemon's PID namespace.
-fn writer_pid(state: &State) -> u32 {
-    state.gate.hold.map_or(0, |hold| hold.pid)
+/// Whether the transaction is too large for a log entry, and so is encoded into a file of its own.
+fn is_large(withheld: &Withheld, settings: &Settings, page_size: u32) -> bool {
+    let written_pages = match withheld {
+        Withheld::WalWrite { transaction, .. } => transaction.latest.len() as u64,
+        Withheld::Journal { changes, .. } => changes.dirty.len() as u64,
+    };
+    // The page size of an empty database is 0, and 512 is the smallest that SQLite has.
+    written_pages * u64::from(page_size.max(512)) > settings.staged_above
 }
 
 #[cfg(test)]
@@ -277,6 +223,7 @@ mod tests {
     use super::*;
     use crate::file_api::DatabaseFiles;
     use crate::testing::{JournalWriter, TestNode, first_page};
+    use litefs_py_logic::cluster::Command;
 
     #[test]
     fn the_end_of_the_journal_is_answered_when_the_log_has_the_transaction() {

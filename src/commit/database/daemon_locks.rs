@@ -36,6 +36,6 @@ impl DaemonLocks for StoreLocks {
     fn is_locked_exclusively(&self, file: LockFile, range: ByteRange) -> bool {
         self.0
             .upgrade()
-            .is_some_and(|this| this.monitor.lock().gate.locks().is_locked_exclusively(file, range))
+            .is_some_and(|this| this.state.lock().gate.locks().is_locked_exclusively(file, range))
     }
 }

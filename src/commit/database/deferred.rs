@@ -26,8 +26,8 @@ impl Deferred {
     }
 
     /// Queues the answer to a file operation, which may be a write or a call without a result.
-    pub fn answer_operation(&mut self, answer: OperationReply, result: Result<(), Errno>) {
-        match answer {
+    pub fn answer_operation(&mut self, reply: OperationReply, result: Result<(), Errno>) {
+        match reply {
             OperationReply::Done(reply) => self.answer(reply, result),
             OperationReply::Written(reply, len) => self.answer(reply, result.map(|()| len)),
         }
@@ -35,10 +35,10 @@ impl Deferred {
 
     /// Queues an error for a COMMIT, which makes SQLite roll back. `withheld` is the COMMIT's last file operation,
     /// which the daemon has not performed.
-    pub fn fail(&mut self, withheld: Withheld, errno: Errno) {
+    pub fn fail_withheld(&mut self, withheld: Withheld, errno: Errno) {
         match withheld {
             Withheld::WalWrite { reply, .. } => self.answer(reply, Err(errno)),
-            Withheld::Journal { answer, .. } => self.answer_operation(answer, Err(errno)),
+            Withheld::Journal { reply, .. } => self.answer_operation(reply, Err(errno)),
         }
     }
 

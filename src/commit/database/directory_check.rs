@@ -85,7 +85,7 @@ fn unproven_process(database: &Database, handle: Handle) -> Option<u32> {
     if !database.is_wal() {
         return None;
     }
-    let state = database.monitor.lock();
+    let state = database.state.lock();
     state.handles.unproven_reader(state.gate.locks(), handle)
 }
 

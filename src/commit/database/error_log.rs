@@ -17,25 +17,28 @@ use litefs_py_store::StoreError;
 /// Stands for a process that is not known, or that is outside the daemon's PID namespace.
 pub const UNKNOWN_PID: u32 = 0;
 
+/// Stands for the cause in [`ErrorLog::exit_to_recover`], if the failed call has logged it already.
+pub const ALREADY_LOGGED: &str = "see above";
+
 /// Writes the log messages about one database.
 pub struct ErrorLog {
     name: DatabaseName,
-    notices: WarningLimiter,
+    limiter: WarningLimiter,
 }
 
 impl ErrorLog {
     pub fn new(name: DatabaseName) -> Self {
-        Self { name, notices: WarningLimiter::default() }
+        Self { name, limiter: WarningLimiter::default() }
     }
 
     /// Whether this kind of warning may be logged now. If so, its interval starts again.
     pub fn may_warn(&self, kind: &'static str) -> bool {
-        self.notices.is_due(kind)
+        self.limiter.try_start_interval(kind)
     }
 
     /// Logs why an operation of the process `pid` is refused, at most once in [`REPEAT_INTERVAL`] for each `kind`.
     pub fn refusal(&self, kind: &'static str, pid: u32, why: &str) {
-        self.notices.refuse(self.name.as_str(), kind, pid, why);
+        self.limiter.log_refusal(self.name.as_str(), kind, pid, why);
     }
 
     /// Logs the refusal of a connection that sees the database file without its directory, and would use a WAL of its
@@ -102,14 +105,14 @@ pub struct WarningLimiter(Mutex<HashMap<&'static str, Instant>>);
 
 impl WarningLimiter {
     /// Logs a refusal, unless the same kind was logged a moment ago.
-    pub fn refuse(&self, database: &str, kind: &'static str, pid: u32, what: &str) {
-        if self.is_due(kind) {
+    pub fn log_refusal(&self, database: &str, kind: &'static str, pid: u32, what: &str) {
+        if self.try_start_interval(kind) {
             tracing::warn!(database, pid, refused = kind, "{what}");
         }
     }
 
     /// Whether this kind may be logged now. If so, its interval starts again.
-    pub fn is_due(&self, kind: &'static str) -> bool {
+    pub fn try_start_interval(&self, kind: &'static str) -> bool {
         let mut seen = self.0.lock();
         let now = Instant::now();
         let due = seen.get(kind).is_none_or(|last| now.duration_since(*last) >= REPEAT_INTERVAL);

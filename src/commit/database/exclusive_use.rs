@@ -2,23 +2,27 @@
 //!
 //! Normally, the daemon sees each transaction begin and end by SQLite's write lock. Under such *exclusive use*, the
 //! program locks once and never unlocks. So the daemon infers from the file operations where a transaction ends, and
-//! replaces the [`OpenTransaction`]. Its [`WriteTracker`] works out from the writes which pages change.
+//! replaces the [`OpenTransaction`]. Its [`WriteTracker`] wraps a *capture*, which finds the changed pages in the writes.
 //!
 //! | What the program does | Function |
 //! |---|---|
 //! | It writes again after a commit. | [`begin_after_commit`] |
-//! | It ends a transaction that has changed nothing. | [`restart_after_unchanged`] |
-//! | It gets an error for its COMMIT. | [`restart_after_failure`] |
+//! | It ends a transaction that has changed nothing. | [`begin_after_unchanged`] |
+//! | It gets an error for its COMMIT. | [`begin_after_failure`] |
 //! | It truncates the WAL after a checkpoint. | [`empty_wal`] |
-//! | It locks the `-shm` file, so it has no private wal-index in its own memory. | [`note_shared_index`] |
+//! | It locks the `-shm` file. | [`note_shm_lock`] |
 //!
-//! The caller holds the database's mutex. The *gate* is the state machine with the database's locks, and its `hold` is the
-//! holder of the write lock.
+//! Such a program may keep a *private* wal-index in its own memory, and the daemon then updates the shared one for it.
+//!
+//! The caller holds the database's mutex. The *gate* is the state machine with the database's locks. Its `hold` is the
+//! holder of the write lock, and `writes_alone` is its test for exclusive use. The gate is told of the next transaction
+//! only after a commit or a truncation. After no change or an error, it still counts the last one as open.
 
-use super::open_transaction::{JournalTracker, OpenTransaction, WriteTracker};
+use super::open_transaction::OpenTransaction;
 use super::state::State;
 use super::storage::Storage;
 use super::withheld::CommitStage;
+use super::write_tracker::{JournalTracker, WriteTracker};
 use crate::file_api::{Errno, FileKind, LockRequest};
 use litefs_py_base::ports::LockFile;
 use litefs_py_logic::capture::JournalCapture;
@@ -50,22 +54,22 @@ pub fn begin_after_commit(
 }
 
 /// Starts over from the committed state after a transaction that has changed nothing.
-pub fn restart_after_unchanged(storage: &Storage, state: &mut State) {
+pub fn begin_after_unchanged(storage: &Storage, state: &mut State) {
     let Some(hold) = exclusive_writer(state) else { return };
     let tracker = if hold.has_journal() {
         // The old journal and its pages are only removed after this call. So the tracker must not read them, and begins
         // as if there were no journal and no changed page.
         let no_journal_header = [];
-        let capture = JournalCapture::begin(storage.shape(), &no_journal_header);
-        Ok(WriteTracker::Journal(JournalTracker { capture, has_written_database: false }))
+        let capture = JournalCapture::begin(storage.committed_size(), &no_journal_header);
+        Ok(WriteTracker::Journal(JournalTracker { capture, has_changed_pages: false }))
     } else {
         WriteTracker::begin(storage, hold.file)
     };
-    replace_or_doom(storage, state, tracker);
+    replace_or_fail_writes(storage, state, tracker);
 }
 
 /// Starts over from the committed state after a failed COMMIT.
-pub fn restart_after_failure(storage: &Storage, state: &mut State) {
+pub fn begin_after_failure(storage: &Storage, state: &mut State) {
     let Some(hold) = exclusive_writer(state) else { return };
     let mut tracker = WriteTracker::begin(storage, hold.file);
     // SQLite plays its journal back now. That does not restore pages that it took from the free list, of which it keeps
@@ -76,16 +80,19 @@ pub fn restart_after_failure(storage: &Storage, state: &mut State) {
     {
         next.capture.take_writes_of(&mut failed.capture);
     }
-    replace_or_doom(storage, state, tracker);
+    replace_or_fail_writes(storage, state, tracker);
 }
 
-/// The holder of the write lock, if it has exclusive use and the gate lets it go on writing. The gate then counts its
-/// transaction as open still, and need not be told of the restart.
+/// The holder of the write lock, if it has exclusive use and the gate lets it go on writing.
 fn exclusive_writer(state: &State) -> Option<Hold> {
     state.gate.hold.filter(|hold| hold.phase == Phase::Writing && state.gate.writes_alone(hold))
 }
 
-fn replace_or_doom(storage: &Storage, state: &mut State, tracker: Result<WriteTracker, Errno>) {
+fn replace_or_fail_writes(
+    storage: &Storage,
+    state: &mut State,
+    tracker: Result<WriteTracker, Errno>,
+) {
     match tracker {
         Ok(tracker) => replace_transaction(storage, state, tracker),
         // The writes cannot be tracked, so all further ones fail.
@@ -114,7 +121,7 @@ pub fn empty_wal(storage: &Storage, state: &mut State) -> Result<(), Errno> {
 
 /// Clears `has_private_index` if the writer with exclusive use locks the `-shm` file. Such a lock shows that it uses the
 /// shared wal-index after all.
-pub fn note_shared_index(state: &mut State, request: LockRequest) {
+pub fn note_shm_lock(state: &mut State, request: LockRequest) {
     if let Some(transaction) =
         state.transaction.as_mut().filter(|transaction| transaction.has_private_index)
         && request.file == LockFile::Shm
@@ -138,7 +145,7 @@ fn replace_transaction(storage: &Storage, state: &mut State, tracker: WriteTrack
     // A COMMIT that the previous daemon proposed before a restart still has to be finished, so its stage is kept.
     let stage = previous
         .map(|previous| previous.stage)
-        .filter(CommitStage::is_inherited)
+        .filter(CommitStage::was_proposed_before_restart)
         .unwrap_or_default();
     let next = OpenTransaction::new(storage.store().head(), tracker);
     state.transaction =

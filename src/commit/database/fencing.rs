@@ -8,7 +8,7 @@ impl Database {
     /// Fences all handles that are open now. The node does this before it starts an application, so that a leftover
     /// process of an earlier run cannot overwrite newer data.
     pub(crate) fn fence_open_handles(&self) {
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         state.handles.fence_all();
         // A group commit that is in the WAL comes from the fenced handles too.
         state.group_commit.is_fenced = self.has_group_commit();

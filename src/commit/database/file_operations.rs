@@ -3,9 +3,15 @@
 //! Each method is one operation of a program on the database file, its journal, its WAL or its wal-index (`-shm`), or a
 //! question that the mount asks about them. Most pass the operation on to the module for its subject.
 //!
-//! The locks are kept by the *gate*, the state machine that decides who may use the files next. A *lock cache* is shared
-//! memory in which a program with this project's native library keeps its locks between transactions. A method that
-//! needs an `Arc` of the database upgrades `weak_self`, which fails only while the database is being dropped.
+//! The methods use these parts of the [`Database`]:
+//!
+//! - `store` has the files on disk, and `storage` shows them as programs see them.
+//! - `state` is the mutex. It guards the open FUSE `handles`, and the *gate*, the state machine with the locks. Each
+//!   change of those is recorded, so that a restarted daemon can go on serving them.
+//! - `weak_self` gives an `Arc` of the database, which fails only while the database is being dropped.
+//!
+//! A *lock cache* is shared memory in which a program with this project's native library keeps its locks between
+//! transactions.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -45,7 +51,7 @@ impl DatabaseFiles for Database {
 
     /// A number that no other database gets while the daemon runs. The mount derives inode numbers from it.
     fn slot(&self) -> u64 {
-        self.slot
+        self.runtime_id
     }
 
     /// The transaction number and checksum that a new reader sees.
@@ -55,7 +61,7 @@ impl DatabaseFiles for Database {
 
     fn exists(&self, kind: FileKind) -> bool {
         match kind {
-            FileKind::Database => !self.monitor.is_deleted(),
+            FileKind::Database => !self.state.is_deleted(),
             FileKind::Journal => self.storage.journal_exists(),
             FileKind::Wal | FileKind::Shm => self.storage.mode() == JournalMode::Wal,
         }
@@ -66,7 +72,7 @@ impl DatabaseFiles for Database {
         // does not look empty. That check takes the database's mutex, and must not be made for the wal-index: the daemon
         // itself may ask for that size, through the mount, while it holds the mutex.
         let former_len =
-            if kind == FileKind::Database { self.monitor.size_before_loss() } else { None };
+            if kind == FileKind::Database { self.state.size_before_loss() } else { None };
         let len = match former_len {
             Some(len) => len,
             None => self.storage.len_of(kind)?,
@@ -82,7 +88,7 @@ impl DatabaseFiles for Database {
 
     /// Handles a program's creation of the journal, the WAL or the wal-index.
     fn create_file(&self, kind: FileKind, pid: u32) -> Result<(), Errno> {
-        self.monitor.lock().refuse_if_unavailable(&self.storage)?;
+        self.state.lock().refuse_if_unavailable(&self.storage)?;
         self.immediate_writes().create_companion(kind, pid)
     }
 
@@ -94,7 +100,7 @@ impl DatabaseFiles for Database {
         {
             return Err(Errno(libc::EROFS));
         }
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         if state.gate.stage == LifeStage::Deleted {
             return Err(Errno(libc::ENOENT));
         }
@@ -102,7 +108,7 @@ impl DatabaseFiles for Database {
         let is_first = state.handles.is_empty();
         state.handles.add(handle, kind);
         if is_first {
-            state.record_first_user(&self.storage);
+            state.record_first_open_for_restart(&self.storage);
         } else {
             state.record_for_restart(&self.storage);
         }
@@ -113,7 +119,7 @@ impl DatabaseFiles for Database {
     /// only for flock(2). Returns false if the handle was closed before.
     fn release(&self, kind: FileKind, handle: Handle, owner: Option<Owner>) -> bool {
         // These are the lock owners that have used the handle.
-        let lockers = self.monitor.lock().handles.remove(handle);
+        let lockers = self.state.lock().handles.remove(handle);
         let was_open = lockers.is_some();
         let lockers = lockers.unwrap_or_default();
         let was_used_for_locks = !lockers.is_empty() || owner.is_some();
@@ -123,11 +129,11 @@ impl DatabaseFiles for Database {
                 this.unlock_all(file, handle, owner);
             }
         }
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         // A fenced handle is one that was barred from writing. Its number is free for a new handle now.
         state.handles.forget_fence(handle);
         state.record_for_restart(&self.storage);
-        state.close_files_if_gone(&self.storage);
+        state.close_files_if_deleted(&self.storage);
         // A program that took no lock, such as `cp`, does not postpone the closing of an idle database.
         if was_used_for_locks {
             self.note_use(&mut state);
@@ -142,7 +148,7 @@ impl DatabaseFiles for Database {
         let Some(file) = lock_file_of(kind) else { return };
         let Some(this) = self.weak_self.upgrade() else { return };
         this.end_lock_caches(|cache| (cache.handle, cache.owner) == (handle.0, owner.0));
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         let mut has_locked = state.gate.locks().has_any(file, owner);
         has_locked |= state.handles.remove_locker(handle, owner);
         drop(state);
@@ -157,7 +163,7 @@ impl DatabaseFiles for Database {
             FileKind::Journal => file_writes::journal_unlink(&this, pid, reply),
             // SQLite removes these two files only while it has the database to itself. Anybody else is refused below.
             FileKind::Wal | FileKind::Shm
-                if let Some(owner) = exclusive_user_in(&self.monitor, pid) =>
+                if let Some(owner) = exclusive_user_in(&self.state, pid) =>
             {
                 // The removal of the wal-index is only pretended. The file stays for the next connection.
                 if kind == FileKind::Wal {
@@ -191,7 +197,7 @@ impl DatabaseFiles for Database {
         if kind == FileKind::Database {
             directory_check::check_read(self, handle)?;
         } else if kind == FileKind::Wal {
-            return read_wal_bytes(self, offset, len);
+            return read_wal_without_waiting(self, offset, len);
         }
         self.storage.read_bytes(kind, offset, len)
     }
@@ -247,7 +253,7 @@ impl DatabaseFiles for Database {
     fn truncate(&self, kind: FileKind, handle: Option<Handle>, len: u64, reply: Reply<()>) {
         let Some(this) = self.weak_self.upgrade() else { return reply(Err(Errno(libc::EIO))) };
         // A truncation by name does not pass the check in `open`.
-        let usable = self.monitor.lock().refuse_if_unavailable(&self.storage);
+        let usable = self.state.lock().refuse_if_unavailable(&self.storage);
         if let Err(errno) = usable {
             return reply(Err(errno));
         }
@@ -272,7 +278,7 @@ impl DatabaseFiles for Database {
         let this = self.weak_self.upgrade()?;
         this.with_state(|state, deferred| {
             // A cached lock that is not really in use must not be reported as a conflict.
-            this.recall_locks_in_the_way(state, request, deferred);
+            this.recall_conflicting_cached_locks(state, request, deferred);
             state.gate.locks().conflict(request)
         })
     }
@@ -293,7 +299,7 @@ impl DatabaseFiles for Database {
 
     /// The locks that programs hold on the database file.
     fn main_locks(&self) -> Vec<LockRequest> {
-        let state = self.monitor.lock();
+        let state = self.state.lock();
         let request = |held: Lock<Owner>| {
             let Lock { owner, pid, range, kind } = held;
             let handle = state.handles.database_handle_of(owner)?;
@@ -306,15 +312,15 @@ impl DatabaseFiles for Database {
     // ---- Who uses the database
 
     fn has_open_handles(&self) -> bool {
-        !self.monitor.lock().handles.is_empty()
+        !self.state.lock().handles.is_empty()
     }
 
     /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
     fn is_used_by_sqlite(&self) -> bool {
-        self.monitor.lock().handles.is_used()
+        self.state.lock().handles.is_used()
     }
     fn database_use(&self) -> DatabaseUse {
-        let state = self.monitor.lock();
+        let state = self.state.lock();
         if state.gate.locks().application_locks_on_database().next().is_some() {
             DatabaseUse::Locked
         } else if state.handles.is_used() {
@@ -325,33 +331,35 @@ impl DatabaseFiles for Database {
     }
 
     fn is_used_exclusively_by(&self, pid: u32) -> bool {
-        exclusive_user_in(&self.monitor, pid).is_some()
+        exclusive_user_in(&self.state, pid).is_some()
     }
 
     fn handles_of(&self, kind: FileKind) -> Vec<Handle> {
-        self.monitor.lock().handles.of_kind(kind)
+        self.state.lock().handles.of_kind(kind)
     }
 
     /// Whether a handle is fenced: it stems from an earlier run of its application, and so must not write.
     fn has_fenced_handle(&self) -> bool {
-        !self.monitor.lock().handles.fenced().is_empty()
+        !self.state.lock().handles.fenced().is_empty()
     }
 
     /// Whether no other node can know of the database, because nothing was committed or proposed yet.
     fn is_only_here(&self) -> bool {
-        self.monitor.is_only_here()
+        self.state.is_only_here()
     }
 
-    // ---- Processes that have yet to prove that they see the database's directory (see `directory_check`)
+    // ---- Processes that have yet to prove that they see the database's directory
+    //
+    // One that sees only the file, as through a bind mount, would use a WAL of its own (see `directory_check`).
 
     fn unproven_processes(&self) -> Vec<u32> {
-        let state = self.monitor.lock();
+        let state = self.state.lock();
         state.handles.unproven_readers(state.gate.locks()).into_iter().map(|(_, pid)| pid).collect()
     }
 
     /// Records that this process has looked for a file beside the database, and so is no longer unproven.
     fn note_directory_lookup(&self, pid: u32) {
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         for (handle, reader_pid) in state.handles.unproven_readers(state.gate.locks()) {
             if reader_pid == pid {
                 state.handles.note_evidence(handle, Evidence::LooksBeside);
@@ -374,7 +382,8 @@ impl DatabaseFiles for Database {
     /// The size that the database file has once the WAL is copied into it, or `None` if the WAL has nothing to copy.
     fn size_after_checkpoint(&self) -> Option<u64> {
         // The WAL's tail has the commits that the Raft log has not decided yet. If there are any, the last one counts.
-        let pages = self.store.history().tail().map_or(self.store.pages(), |tail| tail.tip.pages);
+        let tail = self.store.history().tail();
+        let pages = tail.map_or(self.store.pages(), |tail| tail.tip.pages);
         self.has_uncheckpointed_frames()
             .then(|| u64::from(pages) * u64::from(self.store.page_size()))
     }
@@ -382,7 +391,8 @@ impl DatabaseFiles for Database {
     /// Whether such a program gets all transactions. It does if the WAL has nothing to copy, or if the mount answers
     /// reads of the database file with the newer pages from the WAL.
     fn is_main_file_complete(&self) -> bool {
-        !self.has_uncheckpointed_frames() || self.store.wal().is_all_shown().unwrap_or(false)
+        let are_all_frames_overlaid = || self.store.wal().is_all_shown().unwrap_or(false);
+        !self.has_uncheckpointed_frames() || are_all_frames_overlaid()
     }
 
     /// Makes [`Self::is_main_file_complete`] true, unless a program holds a lock on the database.
@@ -403,20 +413,20 @@ impl DatabaseFiles for Database {
     fn shm_backing(&self) -> Result<ShmBacking, Errno> {
         let files = self.storage.files()?;
         let file = self.storage.error_log().io(files.shm().try_clone())?;
-        // `keeps` prevents the file from being replaced while it is in use.
+        // `guard` prevents the file from being replaced while it is in use.
         Ok(ShmBacking { file, guard: files })
     }
 
     /// Records the number by which the kernel knows the file of [`Self::shm_backing`], for the next daemon.
     fn set_backing_id(&self, id: Option<u32>) {
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         state.handles.set_backing_id(id);
         state.record_for_restart(&self.storage);
     }
 
     /// The backing id and the number of open handles of the wal-index, which a restarted daemon takes over.
     fn inherited_backing(&self) -> Option<(u32, u64)> {
-        self.monitor.lock().handles.backing_in_use()
+        self.state.lock().handles.backing_in_use()
     }
 
     /// Makes the daemon map the wal-index through the mount. On a kernel without FUSE passthrough, that is the only way to
@@ -456,7 +466,11 @@ fn exclusive_user_in(monitor: &StateMonitor, pid: u32) -> Option<Owner> {
 
 /// Reads the WAL as it is now, even frames whose commit the Raft log has not decided yet. Reads of the WAL are slower than
 /// cached reads of the database file, so many of them start a checkpoint.
-pub(super) fn read_wal_bytes(database: &Database, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
+pub(super) fn read_wal_without_waiting(
+    database: &Database,
+    offset: u64,
+    len: u32,
+) -> Result<Vec<u8>, Errno> {
     if database.checkpointer.count_wal_read()
         && let Some(this) = database.weak_self.upgrade()
     {
@@ -486,7 +500,7 @@ fn while_quiescent(
 ) -> Result<(), StoreError> {
     let _no_checkpoint = database.checkpointer.lock();
     let deadline = Instant::now() + timeout;
-    while !database.monitor.lock().gate.begin_maintenance(database.storage.gate_mode()) {
+    while !database.state.lock().gate.begin_maintenance(database.storage.gate_mode()) {
         if Instant::now() >= deadline {
             let what = "a transaction that is being applied did not finish in time";
             return Err(StoreError::Busy { name: database.name.clone(), what });

@@ -10,16 +10,17 @@
 //! write-behind ([`super::write_behind`]), the COMMIT returns before a quorum has it. In a group commit
 //! ([`super::group_commits`]), several transactions share one log entry, and each writer waits for the log later.
 //!
-//! [`super::file_operations`] calls these functions for the FUSE mount, and each answers through its `reply`. Under the
-//! database's mutex (`with_state`), answers go into `deferred`, which sends them when the mutex is released.
+//! [`super::file_operations`] calls these functions for the FUSE mount, and each answers through its `reply`.
+//! `database.state` is the database's mutex. `with_state` takes it too, and sends the replies in `deferred` when it is
+//! released. The *gate* is the state machine with the locks, and its `hold` describes the holder of the write lock.
 //! `immediate_writes()` has the operations that cannot be a commit point.
 
 use std::sync::Arc;
 
+use super::commit_frame_write::CommitFrameWrite;
 use super::immediate_writes::DatabaseWrite;
 use super::lifecycle::Database;
 use super::state::State;
-use super::tail::CommitFrameWrite;
 use super::withheld::{CommitStage, JournalOperation, OperationReply, Withheld};
 use super::{journal_checks, journal_mode, locking, wal_write_checks};
 use crate::file_api::{Errno, FileKind, Handle, LockRequest, Owner, Reply, Writer};
@@ -39,7 +40,10 @@ pub fn wal_write(
     reply: Reply<u32>,
 ) {
     database.with_state(|state, deferred| {
-        let Some(reply) = keep_reply_if_repeated(state, offset, &data, reply) else { return };
+        if let Some(withheld_reply) = reply_of_same_withheld_write(state, offset, &data) {
+            *withheld_reply = reply;
+            return;
+        }
         // A program with this project's SQLite library can keep the write lock between transactions. Its next
         // transaction then begins without a lock request.
         database.notice_next_transaction(state, deferred);
@@ -65,45 +69,41 @@ pub fn wal_write(
                     let written = database.add_pending_commit(state, &queue, write, deferred);
                     return deferred.answer(reply, written);
                 }
-                if database.joins_group(state, write) {
+                if database.may_join_group(state, write) {
                     let written = database.add_to_group(state, write, deferred);
                     return deferred.answer(reply, written);
                 }
                 let withheld = Withheld::WalWrite { offset, data, transaction, reply };
-                database.commit(state, withheld, deferred);
+                database.begin_commit(state, withheld, deferred);
             }
             Err(errno) => deferred.answer(reply, Err(errno)),
         }
     });
 }
 
-/// Makes `reply` the reply of the withheld write, if this write repeats that one. Otherwise it gives `reply` back.
+/// The reply of the withheld write, if this write repeats that one. The caller replaces it with the new reply.
 ///
 /// The daemon may answer a withheld write with `EINTR`, so that a killed writer can die. A live one repeats the write.
-fn keep_reply_if_repeated(
-    state: &mut State,
+fn reply_of_same_withheld_write<'a>(
+    state: &'a mut State,
     offset: u64,
     data: &[u8],
-    reply: Reply<u32>,
-) -> Option<Reply<u32>> {
-    if let Some(Withheld::WalWrite {
-        offset: withheld_offset,
-        data: withheld_data,
-        reply: withheld_reply,
-        ..
-    }) = state.stage().and_then(CommitStage::withheld)
-        && (*withheld_offset, withheld_data.as_slice()) == (offset, data)
-    {
-        *withheld_reply = reply;
+) -> Option<&'a mut Reply<u32>> {
+    let Withheld::WalWrite { offset: withheld_offset, data: withheld_data, reply, .. } =
+        state.commit_stage_mut()?.withheld()?
+    else {
         return None;
-    }
-    Some(reply)
+    };
+    (*withheld_offset == offset && withheld_data.as_slice() == data).then_some(reply)
 }
 
 /// Removes the WAL for an application that has the database to itself, on a thread that may block.
 pub fn remove_wal(database: &Arc<Database>, owner: Owner, reply: Reply<()>) {
     let this = Arc::clone(database);
-    database.shared.runtime.spawn_blocking(move || reply(this.immediate_writes().end_wal(owner)));
+    database
+        .shared
+        .runtime
+        .spawn_blocking(move || reply(this.immediate_writes().wal_unlink(owner)));
 }
 
 /// Handles a write to the database file, which belongs to a checkpoint or to a transaction with a rollback journal.
@@ -138,10 +138,11 @@ fn sync_commit_index_and_write(
     let this = Arc::clone(database);
     let entry = database.store.applied();
     database.shared.runtime.spawn_blocking(move || {
+        // The store calls the commit index its "committed mark".
         match this.store.ports().sync_committed_mark() {
             Ok(()) => {
                 // This records the sync, so that the repeated write goes through.
-                this.monitor.lock().commit_index_synced_at = Some(entry);
+                this.state.lock().entry_at_commit_index_sync = Some(entry);
                 database_write(&this, handle, offset, &data, reply);
             }
             Err(error) => reply(Err(this.storage.error_log().errno(&error))),
@@ -152,18 +153,14 @@ fn sync_commit_index_and_write(
 /// Handles a write to the rollback journal. One that zeroes the header is the commit point in the mode PERSIST.
 pub fn journal_write(database: &Arc<Database>, offset: u64, data: Vec<u8>, reply: Reply<u32>) {
     // A write at offset 0 may begin the journal of an application that has not asked for the write lock.
-    let missing_lock = if offset == 0 {
-        journal_mode::implicit_write_lock(&database.monitor.lock())
-    } else {
-        None
-    };
+    let missing_lock =
+        if offset == 0 { journal_mode::implicit_write_lock(&database.state.lock()) } else { None };
     if let Some(request) = missing_lock {
         return lock_and_write_journal(database, request, data, reply);
     }
     let len = data.len() as u32;
-    let end = JournalOperation::Write { offset, data };
-    let answer = OperationReply::Written(reply, len);
-    handle_journal_operation(database, end, answer);
+    let operation = JournalOperation::Write { offset, data };
+    handle_journal_operation(database, operation, OperationReply::Written(reply, len));
 }
 
 /// Takes the write lock for a program that is leaving WAL mode and will not ask for the lock
@@ -207,47 +204,50 @@ pub fn journal_unlink(database: &Arc<Database>, pid: u32, reply: Reply<()>) {
     handle_journal_operation(database, JournalOperation::Unlink, OperationReply::Done(reply));
 }
 
-/// Performs the operation `end` on the journal, withholds it as the commit point, or refuses it.
+/// Performs an operation on the journal, withholds it as the commit point, or refuses it.
 fn handle_journal_operation(
     database: &Arc<Database>,
-    end: JournalOperation,
-    answer: OperationReply,
+    operation: JournalOperation,
+    reply: OperationReply,
 ) {
     database.with_state(|state, deferred| {
-        if let Some(Withheld::Journal { end: withheld_end, answer: withheld_answer, .. }) =
-            state.stage().and_then(CommitStage::withheld)
-            && *withheld_end == end
+        if let Some(Withheld::Journal {
+            operation: withheld_operation, reply: withheld_reply, ..
+        }) = state.commit_stage_mut().and_then(CommitStage::withheld)
+            && *withheld_operation == operation
         {
             // The writer repeats the withheld operation after `EINTR`, as in `wal_write`.
-            *withheld_answer = answer;
+            *withheld_reply = reply;
             return;
         }
         let is_committing = state.gate.hold.is_some_and(|hold| hold.phase == Phase::Committing);
-        if is_committing && state.stage().is_some_and(|stage| stage.is_inherited()) {
+        if is_committing && state.inherited_stage_mut().is_some() {
             // The daemon has restarted during this COMMIT, and the kernel sends the withheld operation again. No pages
             // are listed, because the previous daemon has proposed them, and they are taken from the log.
-            let withheld = Withheld::Journal { end, commit: JournalCommit::default(), answer };
+            let withheld =
+                Withheld::Journal { operation, changes: JournalCommit::default(), reply };
             return database.on_resent_operation(state, withheld, deferred);
         }
-        match journal_checks::track_journal_operation(&database.storage, state, &end) {
-            Err(errno) => deferred.answer_operation(answer, Err(errno)),
+        match journal_checks::track_journal_operation(&database.storage, state, &operation) {
+            Err(errno) => deferred.answer_operation(reply, Err(errno)),
             Ok(JournalEvent::Pass) => {
-                let result = end.perform(&database.storage);
-                deferred.answer_operation(answer, result);
+                let result = operation.perform(&database.storage);
+                deferred.answer_operation(reply, result);
             }
             Ok(JournalEvent::Empty) => {
                 // The journal ends, and the database file was never written.
-                database.discard_and_end_journal(end, answer, deferred);
+                database.discard_and_end_journal(operation, reply, deferred);
             }
-            Ok(JournalEvent::CommitPoint(commit)) => {
+            Ok(JournalEvent::CommitPoint(changes)) => {
                 // The daemon does not switch a database to WAL mode whose programs keep their journal file.
-                let keeps_journal = !matches!(end, JournalOperation::Unlink);
+                let keeps_journal = !matches!(operation, JournalOperation::Unlink);
                 database.storage.note_journal_commit(keeps_journal);
-                database.commit(state, Withheld::Journal { end, commit, answer }, deferred);
+                let withheld = Withheld::Journal { operation, changes, reply };
+                database.begin_commit(state, withheld, deferred);
             }
             Ok(JournalEvent::Refuse(reason)) => {
                 let errno = journal_checks::refuse_writer(&database.storage, state, &reason);
-                deferred.answer_operation(answer, Err(errno));
+                deferred.answer_operation(reply, Err(errno));
             }
         }
     });

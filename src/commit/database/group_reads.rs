@@ -1,7 +1,7 @@
 //! Makes reads of the WAL wait while their frames belong to an undecided group commit.
 //!
-//! A *group* is some commits that are in the WAL before the Raft log has given its *verdict* on them
-//! ([`super::group_commits`]). If the log refuses them or is too slow, the group is *withdrawn*, and is later undone by
+//! A *group* is some commits that are in the WAL, as its *tail*, before the Raft log has given its *verdict* on them
+//! ([`super::group_commits`]). If the log refuses them or is too slow, the group is *withdrawn*, and is later *undone* by
 //! frames that restore the committed pages. There are three kinds of [`WalRead`]:
 //!
 //! | Read | Sent by | While the frame is undecided | If it is withdrawn |
@@ -10,8 +10,9 @@
 //! | `Bytes` | Any reader | It waits, so nobody sees an undecided commit. | The committed page |
 //! | `Provisional` | The next writer, which builds on the group | It is answered at once. | It is answered at once. |
 //!
-//! The request for a verdict is a read at a special offset, because the kernel can resend a read after a restart of the
-//! daemon. Replies go into a [`Deferred`], which sends them when the database's mutex is released.
+//! The request for a verdict comes from this project's native library in the writer's process. It is a read at a special
+//! offset, because the kernel can resend a read after a restart of the daemon. Replies go into a [`Deferred`], which
+//! sends them when the database's mutex is released.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +56,7 @@ impl CommitGroup {
 }
 
 impl Database {
-    /// Answers a read of the WAL. It waits if it touches a pending frame of a group, or asks for the verdict on one.
+    /// Answers a read of the WAL. It waits if it touches an undecided frame of a group, or asks for the verdict on one.
     pub(super) fn read_wal_when_decided(self: &Arc<Self>, read: WalRead, reply: Reply<Vec<u8>>) {
         let frame = match read {
             // The writer may build on undecided frames, because it asks for their verdict before it shows a row.
@@ -76,7 +77,7 @@ impl Database {
         });
     }
 
-    /// The last frame within these bytes of the WAL that is pending in a group or withdrawn, if there is one.
+    /// The last frame within these bytes of the WAL that belongs to an undecided or withdrawn group, if there is one.
     fn last_group_frame_in(&self, offset: u64, len: u32) -> Option<u32> {
         let (base_frame, last_frame) = self.store.history().group_frames()?;
         let frame_bytes = frame_size(self.store.page_size());
@@ -92,14 +93,17 @@ impl Database {
 
     /// Collects what is needed to say whether a frame is undecided, committed or withdrawn.
     fn group_progress(&self, state: &State) -> Result<GroupProgress, Errno> {
-        let pending = self.group_tail().filter(|tail| tail.stage != TailStage::Refused);
+        let undecided = self.group_tail().filter(|tail| tail.stage != TailStage::Refused);
         let withdrawn = self.store.tail().withdrawn_group();
         // Nothing is undone or applied in a deleted database, so no request may wait for either.
         let is_deleted = state.gate.stage == LifeStage::Deleted;
         Ok(GroupProgress {
-            pending: pending.map(|tail| tail.base_frame + 1..=tail.tip.frame),
+            pending: undecided.map(|tail| tail.base_frame + 1..=tail.tip.frame),
+            // If the wal-index cannot be read, the request gets the errno of a withdrawn frame.
             withdrawn: withdrawn.map_err(|_| WITHDRAWN)?,
             is_undone: !state.gate.tail.needs_undo() || is_deleted,
+            // This is the last log entry that new readers see. If the log accepts a withdrawn group after all, its COMMITs
+            // wait until that entry is visible.
             visible_index: if is_deleted { u64::MAX } else { state.gate.visible_index },
         })
     }
@@ -121,25 +125,25 @@ impl Database {
         &self,
         state: &mut State,
         progress: &GroupProgress,
-        request: WaitingRequest,
+        waiting: WaitingRequest,
         deferred: &mut Deferred,
     ) {
-        let result = match request.read {
-            WalRead::Verdict { request: kind, frame } => match progress.answer(kind, frame) {
-                FrameAnswer::Wait => return state.group_commit.requests.push(request),
+        let result = match waiting.read {
+            WalRead::Verdict { request, frame } => match progress.answer(request, frame) {
+                FrameAnswer::Wait => return state.group_commit.requests.push(waiting),
                 // The native library takes a successful read of one byte for "committed".
                 FrameAnswer::Proceed => Ok(vec![1]),
                 FrameAnswer::Withdrawn => Err(WITHDRAWN),
             },
             WalRead::Bytes { offset, len } | WalRead::Provisional { offset, len } => match progress
-                .answer(FrameRequest::Read, request.frame)
+                .answer(FrameRequest::Read, waiting.frame)
             {
-                FrameAnswer::Wait => return state.group_commit.requests.push(request),
+                FrameAnswer::Wait => return state.group_commit.requests.push(waiting),
                 FrameAnswer::Proceed => self.read_wal_now(offset, len),
-                FrameAnswer::Withdrawn => self.read_withdrawn(progress, request.frame, offset, len),
+                FrameAnswer::Withdrawn => self.read_withdrawn(progress, waiting.frame, offset, len),
             },
         };
-        deferred.answer(request.reply, result);
+        deferred.answer(waiting.reply, result);
     }
 
     /// Answers a read of a withdrawn frame.
@@ -171,6 +175,6 @@ impl Database {
     }
 
     fn read_wal_now(&self, offset: u64, len: u32) -> Result<Vec<u8>, Errno> {
-        super::file_operations::read_wal_bytes(self, offset, len)
+        super::file_operations::read_wal_without_waiting(self, offset, len)
     }
 }

@@ -7,7 +7,8 @@
 //! - An *unproven* handle belongs to a process that may see the database file without its directory, as when only the
 //!   file is bound into a container. SQLite would then create its `-wal` file outside the mount, and those commits
 //!   would reach no other node. SQLite looks for a journal or a WAL after each SHARED lock. So a handle is unproven
-//!   from that lock until the mount sees that lookup, and may not be used meanwhile ([`super::directory_check`]).
+//!   from that lock until the mount sees that lookup, and *trusted* otherwise. This file only keeps that mark, and
+//!   [`super::directory_check`] refuses the unproven readers.
 //!
 //! The table also has the id under which the kernel knows the wal-index for FUSE passthrough.
 //!
@@ -39,7 +40,7 @@ pub struct OpenHandle {
     /// The owners that have taken locks through this handle. A process that uses POSIX locks is removed when it closes
     /// the file (FUSE FLUSH). So at the last close, only the owner of open file description locks can be left.
     lockers: Vec<Owner>,
-    /// Whether the handle is unproven or trusted.
+    /// Whether the handle's process can reach the directory: it is unproven or trusted.
     #[serde(with = "crate::old_formats::after_unused_byte")]
     reach: Reach,
 }
@@ -107,6 +108,7 @@ impl Handles {
     }
 
     /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
+    // RENAME is_used -> is_used_by_sqlite
     pub fn is_used(&self) -> bool {
         self.open
             .values()
@@ -146,7 +148,7 @@ impl Handles {
         self.changed.insert(handle);
     }
 
-    /// Fences all handles that are open now.
+    /// Fences exactly the handles that are open now. That drops a fenced handle which is just being closed.
     pub fn fence_all(&mut self) {
         self.changed.extend(self.fenced.iter().chain(self.open.keys()));
         self.fenced = self.open.keys().copied().collect();
@@ -192,7 +194,8 @@ impl Handles {
             .max()
     }
 
-    /// Marks the handle as unproven or as trusted, according to what its process has just done.
+    /// Marks the handle as unproven if its process has just asked for SHARED. Marks it as trusted if the process has looked
+    /// for a file beside the database, or has got SHARED in a database with a rollback journal.
     pub fn note_evidence(&mut self, handle: Handle, evidence: Evidence) {
         let Some(opened) = self.open.get_mut(&handle) else { return };
         opened.reach = Reach::after(evidence);

@@ -40,33 +40,37 @@ impl Database {
     pub(super) fn schedule_idle_check(&self, state: &mut State) {
         let is_gone = state.gate.stage == LifeStage::Deleted;
         if !is_gone && state.handles.is_empty() && state.idle.arm() {
-            self.run_after(IDLE_TIME, Self::close_if_idle);
+            self.run_after(IDLE_TIME, Self::on_idle_timer);
         }
     }
 
     /// Runs when the idle timer fires. It starts closing the database, or waits again if there was a use meanwhile.
-    fn close_if_idle(self: &Arc<Self>) {
-        let mut state = self.monitor.lock();
+    fn on_idle_timer(self: &Arc<Self>) {
+        let mut state = self.state.lock();
         // Either the database is in use, and the end of that use schedules the next check, or it is closed already.
-        if !state.is_idle() || self.is_closed() {
+        if !state.is_idle() || self.is_closing_done() {
             state.idle.disarm();
             return;
         }
         let left = state.idle.remaining();
         if !left.is_zero() {
-            return self.run_after(left, Self::close_if_idle);
+            return self.run_after(left, Self::on_idle_timer);
         }
         drop(state);
         let database = Arc::clone(self);
-        self.shared.runtime.spawn_blocking(move || database.close_idle());
+        self.shared.runtime.spawn_blocking(move || database.close_now());
     }
 
     /// Empties the WAL, closes the files and releases the cluster's write lock. It blocks the thread.
-    fn close_idle(self: &Arc<Self>) {
-        if let Err(error) = self.empty_wal_and_close() {
-            checkpoint::log_failure(&self.storage, &error);
-            if !matches!(error, StoreError::Busy { .. }) {
-                return self.run_after(CLOSE_RETRY_DELAY, Self::close_if_idle);
+    fn close_now(self: &Arc<Self>) {
+        match self.empty_wal_and_close() {
+            Ok(()) => {}
+            // A lock was in the way. The cluster's lock is released all the same.
+            Err(error @ StoreError::Busy { .. }) => checkpoint::log_failure(&self.storage, &error),
+            // The timer stays armed for the retry.
+            Err(error) => {
+                checkpoint::log_failure(&self.storage, &error);
+                return self.run_after(CLOSE_RETRY_DELAY, Self::on_idle_timer);
             }
         }
         self.with_state(|state, deferred| {
@@ -77,15 +81,15 @@ impl Database {
             // The gate, the state machine with the database's locks, then releases the cluster-wide write lock.
             // Idle locks cost the leader time, because it goes through all held locks whenever it grants one.
             self.step_gate(state, Event::ClusterLockUnneeded, deferred);
-            // If the database could not be closed, this schedules another attempt.
-            if !self.is_closed() {
+            // If the database could not be closed, the attempt counts as a use, so that another follows after `IDLE_TIME`.
+            if !self.is_closing_done() {
                 self.note_use(state);
             }
         });
     }
 
     /// Whether [`Self::empty_wal_and_close`] has nothing left to do.
-    fn is_closed(&self) -> bool {
+    fn is_closing_done(&self) -> bool {
         if self.storage.name().is_tree() {
             self.storage.store().sizes().is_ok_and(|sizes| {
                 sizes.frames == sizes.backfilled && sizes.wal <= IDLE_TREE_WAL_BYTES_MAX
@@ -109,7 +113,7 @@ impl Database {
     }
 
     /// Copies the whole WAL into the database file, and truncates it. This does not wait for commits that the Raft log
-    /// has yet to decide. While the WAL has such commits, the locks keep the checkpoint from copying anything.
+    /// has yet to decide. While the WAL has such commits, SQLite's checkpoint lock stays taken, so nothing is copied.
     fn empty_wal(&self) -> Result<(), StoreError> {
         let _lock = self.checkpointer.lock();
         if self.storage.mode() == JournalMode::Wal {
@@ -122,7 +126,7 @@ impl Database {
     /// Closes the daemon's descriptors of the database, unless it is in use again. Also removes the wal-index, and a
     /// journal that is not needed.
     fn close_files(&self) -> Result<(), StoreError> {
-        let state = self.monitor.lock();
+        let state = self.state.lock();
         if !state.is_idle() {
             return Ok(());
         }
@@ -180,12 +184,12 @@ mod tests {
         let (node, database) = TestNode::with_database();
         database.open(FileKind::Database, Handle(1), Access::Read).unwrap();
         node.commit(&database.name, "INSERT INTO a VALUES (1)");
-        node.runtime.block_on(database.monitor.until_visible(2));
+        node.runtime.block_on(database.state.until_visible(2));
         assert!(database.storage.has_frames());
         database.empty_wal_and_close().unwrap();
-        assert!(!database.storage.has_frames() && !database.is_closed());
+        assert!(!database.storage.has_frames() && !database.is_closing_done());
         database.release(FileKind::Database, Handle(1), None);
         database.empty_wal_and_close().unwrap();
-        assert!(database.is_closed());
+        assert!(database.is_closing_done());
     }
 }

@@ -1,25 +1,30 @@
-//! Checks and performs those changes of a database's files that cannot complete a transaction.
+//! Checks and performs the writes and truncations of a database's files that cannot complete a transaction.
 //!
-//! Such changes need no answer from the Raft log, so they happen at once: writes and truncations of the database file,
-//! truncations of the WAL and the wal-index, and creating or removing the files beside the database. Each is allowed
-//! only in the situations in which SQLite makes it. Anything else, such as `cp` onto a database, could not be
-//! replicated and is refused. The handlers of the FUSE mount's operations call [`ImmediateWrites`].
+//! They need no answer from the Raft log, so they happen at once. Each is allowed only in the situations in which SQLite
+//! makes it. Anything else, such as `cp` onto a database, could not be replicated and is refused.
+//!
+//! | Operation | Allowed |
+//! |---|---|
+//! | Changing the database file in WAL mode | In a checkpoint |
+//! | Changing the database file with a rollback journal | For the holder of the write lock |
+//! | Truncating the WAL | Under the write lock, if no undecided or just committed frame is cut off |
+//! | Truncating the wal-index (`-shm`) | To make it grow |
+//!
+//! The handlers of the FUSE mount call [`ImmediateWrites`]. Its methods that create and remove files are in
+//! [`super::companion_files`].
 //!
 //! `state.gate` is the state machine with the database's locks. Its `hold` describes the holder of the write lock, with
-//! the phase of that program's transaction. A program *writes alone* if it has the database to
-//! itself (`locking_mode=EXCLUSIVE`). It then keeps its lock between transactions, so the daemon has to infer from its
-//! file operations where the next one begins ([`exclusive_use`]).
+//! the [`Phase`] of that program's transaction. A *capture* follows the transaction's writes, to find its changed pages.
 
 use super::error_log::UNKNOWN_PID;
 use super::monitor::StateMonitor;
-use super::open_transaction::WriteTracker;
+use super::state::State;
 use super::storage::Storage;
-use super::withheld::JournalOperation;
-use super::{checkpoint_writes, exclusive_use, journal_checks, journal_mode};
-use crate::file_api::{Errno, FileKind, Handle, Owner};
+use super::write_tracker::WriteTracker;
+use super::{checkpoint_writes, exclusive_use, journal_checks};
+use crate::file_api::{Errno, FileKind, Handle};
 use litefs_py_logic::gate::{Phase, Tail};
 use litefs_py_logic::sqlite::wal::frame_offset;
-use litefs_py_store::JournalMode;
 
 /// What became of a write to the database file.
 #[derive(Debug, PartialEq, Eq)]
@@ -33,70 +38,16 @@ pub enum DatabaseWrite {
 
 /// Performs the changes for one database.
 ///
-/// Each call holds the database's mutex from its check to its change. There are two exceptions: `shm_truncate` needs no
-/// mutex, and `end_wal` takes it only afterwards, because the kernel may send requests while its cache is invalidated.
+/// Each call holds the database's mutex from its check to its change, unless it says otherwise.
 #[derive(Clone, Copy)]
 pub struct ImmediateWrites<'a> {
-    storage: &'a Storage,
-    monitor: &'a StateMonitor,
+    pub(super) storage: &'a Storage,
+    pub(super) state: &'a StateMonitor,
 }
 
 impl<'a> ImmediateWrites<'a> {
-    pub fn new(storage: &'a Storage, monitor: &'a StateMonitor) -> Self {
-        Self { storage, monitor }
-    }
-
-    /// Truncates the WAL, unless that would cut off frames that are still needed.
-    ///
-    /// SQLite truncates it in a TRUNCATE checkpoint, while all readers are locked out. It also truncates it behind the
-    /// commit frame, to the size that `journal_size_limit` sets (`walLimitSize`, wal.c).
-    pub fn wal_truncate(self, len: u64) -> Result<(), Errno> {
-        let mut state = self.monitor.lock();
-        let writes_alone = state.gate.hold.is_some_and(|hold| state.gate.writes_alone(&hold));
-        if writes_alone && len == 0 {
-            return exclusive_use::empty_wal(self.storage, &mut state);
-        }
-        let phase = state.gate.hold.as_ref().map(|hold| hold.phase);
-        let tracker = state.transaction.as_ref().map(|transaction| &transaction.tracker);
-        let is_allowed = match (phase, tracker) {
-            // A TRUNCATE checkpoint takes the write lock, and so has this phase. The WAL may be cut unless it has a tail:
-            // commits that were written before the log has accepted them, and whose frames exist nowhere else.
-            (Some(Phase::Writing), _) => state.gate.tail == Tail::Empty,
-            // After a commit, only what follows the commit's last frame may be cut off.
-            (Some(Phase::Committed { .. } | Phase::Pending), Some(WriteTracker::Wal(capture))) => {
-                capture.tip().is_some_and(|tip| {
-                    len >= frame_offset(tip.page_size, tip.frame.saturating_add(1))
-                })
-            }
-            _ => false,
-        };
-        if is_allowed { self.storage.set_len(FileKind::Wal, len) } else { Err(Errno(libc::EPERM)) }
-    }
-
-    /// Handles the unlink of the WAL by `owner`, which writes alone. SQLite does that when the last connection
-    /// closes, and to leave WAL mode. Frames that the program has not copied into the database file are copied first.
-    /// It blocks the thread.
-    pub fn end_wal(self, owner: Owner) -> Result<(), Errno> {
-        let has_copied_frames = self
-            .storage
-            .store()
-            .exclusive_use()
-            .on_unlink()
-            .map_err(|error| self.storage.error_log().errno(&error))?;
-        if has_copied_frames {
-            // Offset 0 with length 0 stands for the whole file.
-            self.storage.kernel_cache().invalidate(0, 0);
-        }
-        journal_mode::continue_after_wal(self.storage, &mut self.monitor.lock(), owner)
-    }
-
-    /// Grows the wal-index, as SQLite does before it maps a new region. It never shrinks, because readers have it
-    /// mapped.
-    pub fn shm_truncate(self, len: u64) -> Result<(), Errno> {
-        if len < self.storage.len_of(FileKind::Shm)? {
-            return Err(Errno(libc::EPERM));
-        }
-        self.storage.set_len(FileKind::Shm, len)
+    pub fn new(storage: &'a Storage, state: &'a StateMonitor) -> Self {
+        Self { storage, state }
     }
 
     /// Handles a write to the database file. In WAL mode it belongs to a checkpoint. With a rollback journal it belongs
@@ -108,7 +59,7 @@ impl<'a> ImmediateWrites<'a> {
         offset: u64,
         data: &[u8],
     ) -> Result<DatabaseWrite, Errno> {
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         if self.storage.is_wal() {
             if state.gate.locks().is_app_checkpointing()
                 && !state.is_commit_index_synced(self.storage)
@@ -130,103 +81,84 @@ impl<'a> ImmediateWrites<'a> {
     /// Handles a truncation of the database file, which is allowed as a part of a checkpoint or of a transaction with a
     /// rollback journal. `handle` is `None` for a truncation by name.
     pub fn database_truncate(self, handle: Option<Handle>, len: u64) -> Result<(), Errno> {
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         let is_wal = self.storage.is_wal();
         let is_empty = self.storage.len_of(FileKind::Database) == Ok(0);
         if is_empty && len == 0 {
             // O_TRUNC on a file that nobody has written yet.
-            Ok(())
-        } else if is_wal {
+            return Ok(());
+        }
+        if is_wal {
             if state.gate.locks().is_app_checkpointing() {
-                checkpoint_writes::checkpoint_truncate(self.storage, &state, len)
-            } else {
-                self.storage.error_log().refusal(
+                return checkpoint_writes::checkpoint_truncate(self.storage, &state, len);
+            }
+            self.storage.error_log().refusal(
                     "truncate", UNKNOWN_PID,
                     "a database is not emptied by truncation, and cp cannot be followed; put another \
                      in its place with SQLite's .restore, or remove the file to delete the database \
                      on all nodes",
                 );
-                Err(Errno(libc::EPERM))
-            }
+            return Err(Errno(libc::EPERM));
+        }
+        let phase = journal_checks::check_database_access(self.storage, &state, handle)?;
+        // VACUUM truncates the file after it has committed, and the commit has given the file its new size already.
+        if matches!(phase, Phase::Committed { .. }) {
+            return Ok(());
+        }
+        journal_checks::track_database_change(self.storage, &mut state, |capture| {
+            capture.db_truncate(len)
+        })?;
+        let truncated = self.storage.store().overlay().truncate(len);
+        truncated.map_err(|error| self.storage.error_log().errno(&error))
+    }
+
+    /// Truncates the WAL, unless that would cut off frames that are still needed.
+    ///
+    /// SQLite truncates it in a TRUNCATE checkpoint, while all readers are locked out. It also truncates it behind the
+    /// commit frame, to the size that `journal_size_limit` sets (`walLimitSize`, wal.c).
+    pub fn wal_truncate(self, len: u64) -> Result<(), Errno> {
+        let mut state = self.state.lock();
+        if state.has_exclusive_writer() && len == 0 {
+            // This follows the program's own checkpoint, and the WAL has no undecided commits under its lock.
+            return exclusive_use::empty_wal(self.storage, &mut state);
+        }
+        if may_truncate_wal(&state, len) {
+            self.storage.set_len(FileKind::Wal, len)
         } else {
-            let phase = journal_checks::check_database_access(self.storage, &state, handle)?;
-            // VACUUM truncates the file after it has committed, and the commit has given the file its new size already.
-            if matches!(phase, Phase::Committed { .. }) {
-                return Ok(());
-            }
-            journal_checks::track_database_change(self.storage, &mut state, |capture| {
-                capture.db_truncate(len)
-            })?;
-            let truncated = self.storage.store().overlay().truncate(len);
-            truncated.map_err(|error| self.storage.error_log().errno(&error))
+            Err(Errno(libc::EPERM))
         }
     }
 
-    /// Handles the creation of a file beside the database. SQLite creates a journal when it is about to write, and a
-    /// WAL when it finds none. The daemon has made the WAL and the wal-index already.
-    pub fn create_companion(self, kind: FileKind, pid: u32) -> Result<(), Errno> {
-        match kind {
-            FileKind::Database | FileKind::Shm => Ok(()),
-            FileKind::Wal => {
-                let mut state = self.monitor.lock();
-                // While a program changes the journal mode, the mount shows no WAL. Creating one makes it appear again.
-                state.resume_wal(self.storage);
-                let exclusive_writer = state.gate.hold.filter(|hold| state.gate.writes_alone(hold));
-                if self.storage.is_wal() && exclusive_writer.is_some_and(|hold| hold.has_journal())
-                {
-                    // The program has switched to WAL mode and keeps its lock, so its next transaction uses the WAL.
-                    exclusive_use::begin_after_commit(self.storage, &mut state, JournalMode::Wal)?;
-                }
-                Ok(())
-            }
-            FileKind::Journal => {
-                let state = self.monitor.lock();
-                let has_journal_writer = state.gate.hold.is_some_and(|hold| hold.has_journal());
-                if self.storage.is_wal() && !has_journal_writer && !self.storage.journal_exists() {
-                    self.storage.error_log().refusal(
-                        "leave WAL mode",
-                        pid,
-                        "the database is in WAL mode, and stays there: a rollback journal beside \
-                         it would be a second way to write",
-                    );
-                    return Err(Errno(libc::EACCES));
-                }
-                // Only the holder of the write lock may create a journal. The exception is a program that writes alone
-                // that has just removed the WAL, and gets the write lock with its first write to the journal.
-                if journal_mode::implicit_write_lock(&state).is_none() {
-                    journal_checks::check_journal_access(&state)?;
-                }
-                let created = self.storage.store().rollback_journal().create();
-                created.map(drop).map_err(|error| self.storage.error_log().errno(&error))
-            }
+    /// Grows the wal-index, as SQLite does before it maps a new region. It never shrinks, because readers have it
+    /// mapped. This needs no mutex.
+    pub fn shm_truncate(self, len: u64) -> Result<(), Errno> {
+        if len < self.storage.len_of(FileKind::Shm)? {
+            return Err(Errno(libc::EPERM));
         }
+        self.storage.set_len(FileKind::Shm, len)
     }
+}
 
-    /// Handles the unlink of the journal, unless a running transaction uses it. In that case it does nothing and
-    /// returns `None`, because the unlink may be the operation that commits the transaction. Otherwise it returns the
-    /// answer.
-    pub fn unlink_unused_journal(self, pid: u32) -> Option<Result<(), Errno>> {
-        let state = self.monitor.lock();
-        let has_no_writer = state.gate.hold.is_none();
-        // The journal modes TRUNCATE and PERSIST leave an empty or zeroed journal behind, which `rm -r` has to remove.
-        let is_left_over = has_no_writer && !self.storage.journal_is_hot();
-        let has_writer_gone = state.gate.has_hidden_changes();
-        // The daemon would remove the journal of such a writer anyway, unread.
-        if is_left_over || has_writer_gone {
-            return Some(JournalOperation::Unlink.perform(self.storage));
+/// Whether the holder of the write lock may truncate the WAL to `len` bytes.
+fn may_truncate_wal(state: &State, len: u64) -> bool {
+    let Some(hold) = &state.gate.hold else { return false };
+    match hold.phase {
+        // The holder has not committed, as in a TRUNCATE checkpoint, and is trusted with the length. But a *tail* must
+        // stay: commits that were written before the log has accepted them, and whose frames exist nowhere else.
+        Phase::Writing => state.gate.tail == Tail::Empty,
+        // The holder has written a commit, which the log has accepted or has yet to decide. Its frames must stay.
+        Phase::Committed { .. } | Phase::Pending => {
+            end_of_last_commit(state).is_some_and(|end| len >= end)
         }
-        drop(state);
-        if has_no_writer {
-            // The journal is hot, which means that SQLite would play it back.
-            self.storage.error_log().refusal(
-                "unlink of the journal",
-                pid,
-                "only SQLite may remove a journal, while it holds the database's write lock",
-            );
-            return Some(Err(Errno(libc::EACCES)));
-        }
-        None
+        _ => false,
     }
+}
+
+/// The offset in the WAL at which the writer's last commit ends.
+fn end_of_last_commit(state: &State) -> Option<u64> {
+    let WriteTracker::Wal(capture) = &state.transaction.as_ref()?.tracker else { return None };
+    let commit = capture.tip()?;
+    Some(frame_offset(commit.page_size, commit.frame.saturating_add(1)))
 }
 
 #[cfg(test)]

@@ -1,33 +1,37 @@
 //! Finishes a COMMIT that the previous daemon had proposed to the Raft log when it was restarted.
 //!
 //! That daemon was *withholding* the COMMIT's last file operation until the log's decision, the *verdict*. The new daemon
-//! *inherits* the COMMIT, and can finish it once two things have come, in either order:
+//! *inherits* the COMMIT. It asks the log for the verdict ([`ask_for_verdict`]), and the kernel sends the withheld
+//! operation again. The two come in either order, and the [`CommitStage`] keeps the first:
 //!
-//! - The verdict, for which it asks the log ([`ask_for_verdict`], then [`Database::on_inherited_verdict`]).
-//! - The withheld operation, which the kernel sends again ([`Database::on_resent_operation`]).
+//! | Stage | Event | Handler | Next stage |
+//! |---|---|---|---|
+//! | `Inherited` | The operation comes. | `on_resent_operation` | `Resent` |
+//! | `Inherited` | The verdict comes. | `on_inherited_verdict` | `Decided` |
+//! | `Resent`, `Decided` | The other of the two comes. | `finish_inherited` | `Answered` |
+//! | `Inherited`, `Resent` | The wait is given up. | `fail_without_verdict` | `Inherited`, until the verdict |
+//! | `Decided` | The writer has gone, or got an error. | `end_inherited_unless_writer_waits` | `Answered` |
 //!
-//! The first of the two is kept in the [`CommitStage`], as `Decided` or `Resent`. The *gate* is the state machine with
-//! the database's locks, and with the queue of committed log entries that are not in the files yet. Answers go into
-//! `deferred`, which sends them when the database's mutex is released.
+//! The *gate* is the state machine with the database's locks, and with the queue of committed log entries that are not in
+//! the files yet. Its `hold` describes the holder of the write lock. Replies go into `deferred`, which sends them when
+//! the database's mutex is released.
 
 use std::sync::Arc;
 
 use super::deferred::Deferred;
-use super::journal_mode;
 use super::lifecycle::Database;
-use super::staging::open_payload;
 use super::state::State;
-use super::withheld::{CommitStage, JournalOperation, Withheld};
+use super::withheld::{CommitStage, Withheld};
 use crate::consensus::propose;
 use crate::file_api::Errno;
 use litefs_py_base::TransactionId;
 use litefs_py_logic::cluster::{Refusal, Verdict};
-use litefs_py_logic::gate::{self, Phase, Queued};
+use litefs_py_logic::gate::{self, Hold, Phase};
 
 /// Asks the log for the verdict on a proposal of the previous daemon. The process `pid` waits for it.
 ///
-/// The transaction must not be proposed twice. So the proposer proposes to abandon it instead, and gets the
-/// verdict of whichever of the two entries is first in the log.
+/// The transaction must not be proposed twice. So `ask_for_old_verdict` proposes to abandon it. If the log has the
+/// transaction already, the result is its original verdict, and otherwise [`Refusal::Abandoned`].
 pub fn ask_for_verdict(database: &Arc<Database>, id: TransactionId, pid: u32) {
     let this = Arc::clone(database);
     let name = database.name.clone();
@@ -71,18 +75,24 @@ fn deliver_verdict(database: &Arc<Database>, verdict: Verdict) {
 /// passed.
 fn fail_without_verdict(database: &Arc<Database>) {
     database.with_state(|state, deferred| {
-        let Some(stage) = state.stage().filter(|stage| stage.is_inherited()) else { return };
-        // In the stage `Resent`, the kernel has sent the COMMIT's last file operation again, and waits for the answer.
+        let Some(stage) = state.inherited_stage_mut() else { return };
+        // The stage is not `Decided`, because the proposer reports no timeout after a verdict.
         if let CommitStage::Resent(withheld) = std::mem::replace(stage, CommitStage::Inherited) {
             tracing::warn!(
                 database = %database.name,
                 "COMMIT was answered with an error, its outcome open (indeterminate)"
             );
-            deferred.fail(withheld, Errno(libc::EIO));
+            deferred.fail_withheld(withheld, Errno(libc::EIO));
         }
-        // If the kernel has not sent that operation yet, it will fail as soon as it arrives.
+        // The gate puts the writer into the phase `OutcomeOpen`, in which its writes are refused. So an operation that the
+        // kernel sends only later fails without reaching this file.
         database.step_gate(state, gate::Event::FailedBeforeVerdict, deferred);
     });
+}
+
+/// Whether the holder of the write lock is a program that has not got an error for its COMMIT yet.
+fn is_writer_waiting(hold: Hold) -> bool {
+    hold.application().is_some() && hold.phase != Phase::OutcomeOpen
 }
 
 impl Database {
@@ -94,12 +104,12 @@ impl Database {
         withheld: Withheld,
         deferred: &mut Deferred,
     ) {
-        match state.stage() {
+        match state.commit_stage_mut() {
             Some(&mut CommitStage::Decided(verdict)) => {
                 self.finish_inherited(state, withheld, verdict, deferred);
             }
             Some(stage) => *stage = CommitStage::Resent(withheld),
-            None => deferred.fail(withheld, Errno(libc::EIO)),
+            None => deferred.fail_withheld(withheld, Errno(libc::EIO)),
         }
     }
 
@@ -111,7 +121,7 @@ impl Database {
         verdict: Verdict,
         deferred: &mut Deferred,
     ) {
-        let Some(stage) = state.stage().filter(|stage| stage.is_inherited()) else { return };
+        let Some(stage) = state.inherited_stage_mut() else { return };
         match std::mem::replace(stage, CommitStage::Decided(verdict)) {
             CommitStage::Resent(withheld) => {
                 self.finish_inherited(state, withheld, verdict, deferred);
@@ -127,13 +137,11 @@ impl Database {
         state: &mut State,
         deferred: &mut Deferred,
     ) {
-        let does_writer_wait = state
-            .gate
-            .hold
-            .is_some_and(|hold| hold.application().is_some() && hold.phase != Phase::OutcomeOpen);
-        if !does_writer_wait && let Some(stage @ CommitStage::Decided(_)) = state.stage() {
+        if !state.gate.hold.is_some_and(is_writer_waiting)
+            && let Some(stage @ CommitStage::Decided(_)) = state.commit_stage_mut()
+        {
             *stage = CommitStage::Answered;
-            self.end_failed(state, gate::Event::LateVerdict, deferred);
+            self.finish_failed_commit(state, gate::Event::LateVerdict, deferred);
         }
     }
 
@@ -159,72 +167,8 @@ impl Database {
                 self.build_and_propose(state, withheld, deferred);
             }
             Verdict::Accepted { .. } | Verdict::Refused(_) => {
-                deferred.fail(withheld, Errno(libc::EIO));
-                self.end_failed(state, gate::Event::Refused, deferred);
+                self.abort_commit(state, withheld, Errno(libc::EIO), deferred);
             }
         }
-    }
-
-    /// Finishes an inherited transaction that the log entry `index` has committed. That entry is in the gate's queue,
-    /// where it cannot be applied because its own writer holds the lock.
-    fn finish_accepted_inherited(
-        self: &Arc<Self>,
-        state: &mut State,
-        withheld: Withheld,
-        index: u64,
-        deferred: &mut Deferred,
-    ) {
-        let base = state.transaction.as_ref().map(|transaction| transaction.base);
-        let Some((queued, base)) = state.gate.take_queued(index).zip(base) else {
-            self.storage.error_log().exit_to_recover(
-                "finishing a COMMIT from before the restart",
-                &"its entry is missing",
-            );
-        };
-        // With a rollback journal, the pages are gone with the previous daemon, and are taken from the log entry.
-        if let Withheld::Journal { end, answer, .. } = withheld {
-            journal_mode::save_mode_set_by_transaction(&self.storage, state);
-            return deferred.task(self, move |database| {
-                answer.give(database.finish_journal(&queued, &end));
-            });
-        }
-        // In WAL mode, the pages are still in the WAL. Encoding them again restores the state in which the previous daemon
-        // waited for the verdict, so the usual path can finish the COMMIT.
-        match self.encode(base, &withheld) {
-            Ok(Some(built)) if built.new == queued.new => {
-                if let Some(transaction) = &mut state.transaction {
-                    transaction.stage = CommitStage::Proposed { withheld, preview: built.preview };
-                }
-                self.on_accepted(state, queued.incarnation, queued.entry, deferred);
-            }
-            _ => self
-                .storage
-                .error_log()
-                .exit_to_recover("finishing a COMMIT from before the restart", &"its pages differ"),
-        }
-    }
-
-    /// Applies the pages of an inherited transaction with a rollback journal from the log, because the previous daemon
-    /// had them only in memory. This runs neither on a FUSE worker nor under the mutex, because the kernel may wait for
-    /// either while it drops its cache.
-    fn finish_journal(
-        self: &Arc<Self>,
-        queued: &Queued,
-        end: &JournalOperation,
-    ) -> Result<(), Errno> {
-        let apply = || {
-            let payload = open_payload(&self.shared, &queued.payload)?;
-            self.store.apply_in_place(payload, queued.entry)?;
-            self.monitor.lock().update_wal_suspension(&self.storage)
-        };
-        if let Err(error) = apply() {
-            self.storage.error_log().exit_to_recover("writing the pages", &error);
-        }
-        let ended = end.perform(&self.storage);
-        self.step(gate::Event::Committed {
-            incarnation: queued.incarnation,
-            index: queued.entry.index,
-        });
-        ended
     }
 }

@@ -1,20 +1,18 @@
 //! Works out where the holder of the write lock stands after a restart of the daemon.
 //!
 //! The previous daemon has recorded that program as a [`Hold`], with the [`Phase`] of its transaction. But it may have
-//! ended between a change of the files and the record of that change, so the phase is checked against the files:
+//! ended between a change of the files and the record of that change, and what it had only in memory is lost. So
+//! [`corrected_phase`] checks the recorded phase against the files. The phases are:
 //!
-//! | Recorded phase | If | New phase |
-//! |---|---|---|
-//! | `Writing`: no COMMIT yet | The log has refused the tail. | `Doomed` |
-//! | | Its commit is in the tail already. | `Pending` |
-//! | | Its changed pages were in the daemon's memory, as with a rollback journal. | `Doomed` |
-//! | `Committing`: COMMIT waits | Its proposal is in the files. | `Committed` |
-//! | | It was never proposed. | `Writing`, or `Doomed` with a rollback journal |
-//! | `OutcomeOpen`: COMMIT has timed out | Its proposal is not undecided any more. | `Doomed` |
-//! | `Pending`, `Syncing`: its commit is in the tail | The tail has been committed. | `Committed` |
-//!
-//! Otherwise the phase stays. All further writes of a `Doomed` writer fail. The *tail* is the commits that are in the WAL
-//! before the Raft log has decided them, as with write-behind.
+//! | Phase | Meaning |
+//! |---|---|
+//! | `Writing` | The program has not reached its COMMIT. |
+//! | `Committing` | Its COMMIT waits for the Raft log to accept or refuse the proposed transaction. |
+//! | `OutcomeOpen` | Its COMMIT has failed with a timeout, and the Raft log may still accept the proposal. |
+//! | `Pending` | Its commit is in the *tail*: the commits that are in the WAL before the Raft log has decided them. |
+//! | `Syncing` | Like `Pending`, and the program waits for that decision in an `fsync`. |
+//! | `Committed` | The Raft log has accepted its transaction. |
+//! | `Doomed` | All its further writes fail. |
 
 use std::time::Duration;
 
@@ -32,11 +30,34 @@ pub struct WriterFacts {
     pub tail: Option<WalTail>,
     /// The last committed position in the files.
     pub head: Position,
-    /// The index of the log entry of `head`.
-    pub applied: u64,
-    /// The writer was in the phase `Writing` with `locking_mode=EXCLUSIVE`, and has no hot journal. So it only keeps the
-    /// lock between two transactions or writes to the WAL, has lost no changes, and stays in that phase.
-    pub has_lost_nothing: bool,
+    /// The index of the Raft log's entry for `head`.
+    pub head_index: u64,
+    /// The writer was in the phase `Writing` with `locking_mode=EXCLUSIVE`, and has no hot journal.
+    pub is_exclusive_without_journal: bool,
+}
+
+impl WriterFacts {
+    /// Whether the writer's transaction was proposed, and is in the files.
+    fn is_proposal_committed(&self) -> bool {
+        // If the transaction builds on `head`, a proposal that leads there belongs to the transaction before it.
+        self.base != Some(self.head)
+            && self.proposal.is_some_and(|proposal| proposal.new == self.head)
+    }
+
+    /// The last proposal, if it leads to the transaction number after `head`, and so is not in the files yet.
+    fn undecided_proposal(&self) -> Option<TransactionId> {
+        let Proposal { id, new } = self.proposal?;
+        (new.txid.0 == self.head.txid.0 + 1).then_some(id)
+    }
+
+    fn is_tail_refused(&self) -> bool {
+        self.tail.is_some_and(|tail| tail.stage == TailStage::Refused)
+    }
+
+    /// Whether the newest commit of the tail is not in the wal-index yet, which shows that it is this writer's own.
+    fn has_own_commit_in_tail(&self) -> bool {
+        self.tail.is_some_and(|tail| !tail.is_published)
+    }
 }
 
 /// The holder of the write lock, as the new daemon continues with it.
@@ -49,62 +70,44 @@ pub struct InheritedWriter {
 
 impl InheritedWriter {
     pub fn new(recorded: Hold, facts: &WriterFacts) -> Self {
-        let WriterFacts { base, proposal, tail, head, applied, has_lost_nothing } = *facts;
-        let phase = phase_matching_tail(tail, recorded.phase, applied);
-        let (mut hold, undecided) =
-            inherited_hold(Hold { phase, ..recorded }, base, proposal, head, applied);
-        if has_lost_nothing {
-            hold.phase = Phase::Writing;
+        let phase = corrected_phase(recorded, facts);
+        let needs_decision = matches!(phase, Phase::Committing | Phase::OutcomeOpen);
+        Self {
+            // The recorded time is on the previous daemon's clock.
+            hold: Hold { phase, since: Duration::ZERO, ..recorded },
+            undecided: if needs_decision { facts.undecided_proposal() } else { None },
         }
-        Self { hold, undecided }
     }
 }
 
-/// Corrects the writer's recorded phase to match the tail. The tail is recorded before the phase, so the previous
-/// daemon may have ended between the two. `applied` is the index of the database's last log entry.
-fn phase_matching_tail(tail: Option<WalTail>, phase: Phase, applied: u64) -> Phase {
-    match (tail, phase) {
-        // The log has refused the tail, on which the writer builds.
-        (Some(tail), Phase::Writing) if tail.stage == TailStage::Refused => Phase::Doomed,
-        // The newest commit of the tail is not in the wal-index yet, so it is this writer's own.
-        (Some(tail), Phase::Writing) if !tail.is_published => Phase::Pending,
-        // The tail has been committed meanwhile.
-        (None, Phase::Pending | Phase::Syncing) => Phase::Committed { index: applied },
-        _ => phase,
-    }
-}
+/// The phase in which the writer goes on. The first arm that matches counts.
+fn corrected_phase(recorded: Hold, facts: &WriterFacts) -> Phase {
+    let committed = Phase::Committed { index: facts.head_index };
+    // With a rollback journal, the changed pages were in the previous daemon's memory. In WAL mode, they are on disk.
+    let uncommitted = if recorded.has_journal() { Phase::Doomed } else { Phase::Writing };
+    let is_proposal_undecided = facts.undecided_proposal().is_some();
 
-/// Corrects the writer's phase to match the last proposal, and returns the transaction that is still undecided. The
-/// arguments are those of [`WriterFacts`].
-fn inherited_hold(
-    mut hold: Hold,
-    base: Option<Position>,
-    proposal: Option<Proposal>,
-    head: Position,
-    applied: u64,
-) -> (Hold, Option<TransactionId>) {
-    // The recorded time is on the previous daemon's clock.
-    hold.since = Duration::ZERO;
-    // The last proposal is committed if it leads to `head`. But if `base` is `head` too, that proposal belongs to the
-    // previous transaction, and the current one was never proposed.
-    let is_committed = base != Some(head) && proposal.is_some_and(|proposal| proposal.new == head);
-    // A proposal that leads to the transaction number after `head` is not in the files yet.
-    let undecided = match proposal {
-        Some(Proposal { id, new }) if new.txid.0 == head.txid.0 + 1 => Some(id),
-        _ => None,
-    };
-    let unfinished = if hold.has_journal() { Phase::Doomed } else { Phase::Writing };
-    // The order of the arms matters: `Committing` is committed, or else undecided, or else was never proposed.
-    hold.phase = match hold.phase {
-        Phase::Committing if is_committed => Phase::Committed { index: applied },
-        Phase::Committing | Phase::OutcomeOpen if undecided.is_some() => return (hold, undecided),
-        Phase::Writing | Phase::Committing => unfinished,
+    match recorded.phase {
+        // Such a program has lost no changes: it is between two transactions, or its changes are in the WAL.
+        Phase::Writing if facts.is_exclusive_without_journal => Phase::Writing,
+        // The transaction builds on the refused commits.
+        Phase::Writing if facts.is_tail_refused() => Phase::Doomed,
+        // The tail is recorded before the phase, and the daemon has ended between the two.
+        Phase::Writing if facts.has_own_commit_in_tail() => Phase::Pending,
+
+        Phase::Committing if facts.is_proposal_committed() => committed,
+        Phase::Committing if is_proposal_undecided => Phase::Committing,
+        // The transaction was never proposed.
+        Phase::Writing | Phase::Committing => uncommitted,
+
+        Phase::OutcomeOpen if is_proposal_undecided => Phase::OutcomeOpen,
+        // The program got an error for its COMMIT, so it must not go on writing, whatever the Raft log has decided.
         Phase::OutcomeOpen => Phase::Doomed,
-        phase @ (Phase::Committed { .. } | Phase::Doomed | Phase::Pending | Phase::Syncing) => {
-            phase
-        }
-    };
-    (hold, None)
+
+        // The tail has been committed meanwhile.
+        Phase::Pending | Phase::Syncing if facts.tail.is_none() => committed,
+        Phase::Pending | Phase::Syncing | Phase::Committed { .. } | Phase::Doomed => recorded.phase,
+    }
 }
 
 #[cfg(test)]
@@ -125,7 +128,7 @@ mod tests {
         TransactionId { node: NodeId(1), boot: Boot(1), sequence: number }
     }
 
-    /// Calls `inherited_hold` for a writer whose transaction builds on number 5. The last proposal leads to the number
+    /// Corrects the phase of a writer whose transaction builds on number 5. The last proposal leads to the number
     /// `proposed`, and the last committed one is `head`.
     fn inherited(phase: Phase, proposed: u64, head: u64) -> (Phase, Option<TransactionId>) {
         let owner = LockOwner::App(Owner(7));
@@ -134,7 +137,15 @@ mod tests {
         let file = LockFile::Shm;
         let hold = Hold { owner, handle, pid: 7, since, file, phase };
         let proposal = Some(Proposal { id: id(proposed), new: at(proposed) });
-        let (hold, undecided) = inherited_hold(hold, Some(at(5)), proposal, at(head), APPLIED);
+        let facts = WriterFacts {
+            base: Some(at(5)),
+            proposal,
+            tail: None,
+            head: at(head),
+            head_index: APPLIED,
+            is_exclusive_without_journal: false,
+        };
+        let InheritedWriter { hold, undecided } = InheritedWriter::new(hold, &facts);
         (hold.phase, undecided)
     }
 

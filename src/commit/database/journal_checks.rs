@@ -9,10 +9,11 @@
 
 use super::error_log::UNKNOWN_PID;
 use super::exclusive_use;
-use super::open_transaction::{OpenTransaction, WriteTracker};
+use super::open_transaction::OpenTransaction;
 use super::state::State;
 use super::storage::Storage;
 use super::withheld::JournalOperation;
+use super::write_tracker::WriteTracker;
 use crate::file_api::{Errno, Handle};
 use litefs_py_logic::capture::{JournalCapture, JournalEvent, Refusal};
 use litefs_py_logic::gate::{Hold, Phase};
@@ -97,7 +98,7 @@ pub fn track_database_change(
     if let JournalEvent::Refuse(reason) = pass_to_capture(&mut tracker.capture) {
         return Err(refuse_writer(storage, state, &reason));
     }
-    tracker.has_written_database = true;
+    tracker.has_changed_pages = true;
     Ok(())
 }
 

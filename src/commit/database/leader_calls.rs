@@ -22,9 +22,9 @@ use litefs_py_mesh::Call;
 
 /// Remembers a leader that has not answered this node's request for the write lock.
 ///
-/// That leader's daemon may be restarting while a program on its node holds the lock. Programs keep writing across a
-/// restart, but the next leader cannot ask the absent daemon about its locks. So this node tells the next leader that
-/// it was kept waiting ([`LeaderCalls::report_unresponsive_leader`]), and the lock is then reserved for that node.
+/// The old leader's daemon may be restarting while a program on its machine holds the lock. Programs keep writing across
+/// a restart, but the new leader cannot ask the absent daemon about its locks. So the waiting node reports the silence
+/// ([`LeaderCalls::report_unresponsive_leader`]), and the new leader reserves the lock for the old leader's node.
 #[derive(Default)]
 pub struct UnresponsiveLeader(Option<NodeId>);
 
@@ -94,13 +94,15 @@ impl<'a> LeaderCalls<'a> {
         }
         let request = (term, self.name.clone(), silent);
         let answer = call_node::<WaitedForCall>(self.shared, leader, &request, CALL_TIMEOUT).await;
-        answer != Some(Progress::Waiting)
+        // A failed call does not hold up the request for the lock.
+        let is_not_leading_yet = answer == Some(Progress::Waiting);
+        !is_not_leading_yet
     }
 
     /// Asks the leader which other node has the lock, and that node which program holds it. Returns `None` if nobody on
     /// another node holds it, or a call fails.
     pub async fn ask_lock_holder(&self, leader: NodeId) -> Option<(NodeId, Program)> {
-        // Each node answers with the holding node according to its arbiter, and with its own writing program.
+        // A node answers a `WriterCall` with the holding node according to its arbiter, and with its own writing program.
         let ask_for_writer =
             |node| call_node::<WriterCall>(self.shared, node, self.name, CALL_TIMEOUT);
         let holding_node = if leader == self.shared.group.own_id() {

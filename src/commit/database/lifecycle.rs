@@ -53,7 +53,7 @@ const FORGET_DELAY: Duration = Duration::from_secs(1);
 pub struct Database {
     pub name: DatabaseName,
     /// A number that identifies this database while the daemon runs. A later database of the same name gets another.
-    pub(super) slot: u64,
+    pub(super) runtime_id: u64,
     /// The files on disk, with their page checksums and their position in the log.
     pub(super) store: Arc<store::Database>,
     /// The node's context, which all databases share: settings, counters and the Raft group (`shared.group`).
@@ -61,16 +61,16 @@ pub struct Database {
     /// The mount's view of `store`: it reads and writes the files as programs see them, and turns errors into errnos.
     pub(super) storage: Storage,
     /// The mutex with the gate and all other mutable state.
-    pub(super) monitor: StateMonitor,
+    pub(super) state: StateMonitor,
     /// Decides when a checkpoint is due, and lets only one run at a time.
     pub(super) checkpointer: Checkpointer,
     /// The daemon's own transaction that switches a new database to WAL mode.
     pub(super) wal_switch: WalSwitch,
     /// The holder of the write lock is a leftover process of an application's earlier run, and must not commit.
     pub(super) is_writer_fenced: AtomicBool,
-    /// A marker file may say that commits which no quorum has yet are synced to this disk ([`super::write_behind`]).
+    /// True if a marker file may exist. It records that unreplicated commits were synced to disk ([`super::tail_rescue`]).
     pub(super) may_have_sync_marker: AtomicBool,
-    /// The sum for [`Self::commit_wait`], in microseconds.
+    /// The total time for which programs have waited for the log to decide their commits, in microseconds.
     pub(super) commit_wait_us: AtomicU64,
     /// A task that applies the gate's queue is about to run, so further entries need not start another one.
     pub(super) is_apply_scheduled: AtomicBool,
@@ -94,10 +94,10 @@ impl Database {
         let database = Arc::new_cyclic(|this| Self {
             storage: Storage::new(shared, &store, &name),
             name,
-            slot: store.slot(),
+            runtime_id: store.slot(),
             store,
             shared: Arc::clone(shared),
-            monitor: StateMonitor::new(Gate::new(incarnation, applied_index)),
+            state: StateMonitor::new(Gate::new(incarnation, applied_index)),
             checkpointer: Checkpointer::default(),
             wal_switch: WalSwitch::default(),
             is_apply_scheduled: AtomicBool::new(false),
@@ -109,8 +109,10 @@ impl Database {
         });
         // The store's "ports" are its callbacks into the daemon. The kernel's cache is connected later, by the mount.
         database.store.ports().connect(database.daemon_locks(), Arc::new(NoKernelCache));
+        // With this one, the store syncs the Raft log's commit index before it writes pages into the database file.
         database.store.ports().use_mark(Arc::new(CommitIndexSync::new(shared)));
-        // The tree is the internal database of the mount's directories and files. The others must not get ahead of it.
+        // The tree is the internal database of the mount's directories and files. The other databases find it through
+        // `lagging`, because they apply a log entry only when the tree has all earlier ones.
         if database.name.is_tree() {
             lagging.set_tree(&database);
         }
@@ -127,7 +129,7 @@ impl Database {
     /// # Errors
     /// The files do not match the log, or cannot be read.
     pub fn begin_to_serve(&self) -> Result<bool, store::StoreError> {
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         match state.gate.stage {
             LifeStage::Replaying { .. } => {}
             LifeStage::Serving | LifeStage::Deleted => return Ok(true),
@@ -156,9 +158,9 @@ impl Database {
 
     /// Closes the files as soon as no program has one open. Call it after they were deleted or moved away.
     pub(crate) fn release_files(&self) {
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         state.note_files_removed();
-        state.close_files_if_gone(&self.storage);
+        state.close_files_if_deleted(&self.storage);
         drop(state);
         self.forget_names();
     }
@@ -178,7 +180,7 @@ impl Database {
     }
 
     pub fn state(&self) -> &StateMonitor {
-        &self.monitor
+        &self.state
     }
 
     pub(crate) fn storage(&self) -> &Storage {
@@ -187,12 +189,12 @@ impl Database {
 
     /// The operations that compare this node's files with the log or a snapshot.
     pub(crate) fn local_copy(&self) -> LocalCopy<'_> {
-        LocalCopy::new(&self.storage, &self.monitor)
+        LocalCopy::new(&self.storage, &self.state)
     }
 
     /// The handlers of those writes and truncations that cannot complete a transaction.
     pub(super) fn immediate_writes(&self) -> ImmediateWrites<'_> {
-        ImmediateWrites::new(&self.storage, &self.monitor)
+        ImmediateWrites::new(&self.storage, &self.state)
     }
 
     pub fn store(&self) -> &Arc<store::Database> {

@@ -10,10 +10,12 @@
 //!    a conflicting request goes to the gate, the daemon *recalls* the idle lock: it takes the lock with one atomic
 //!    operation, and gives the gate the unlock that the program left out.
 //!
+//! If the lock is held, a recall releases nothing. It only ends the caching, so the program sends its unlock as usual.
 //! A missing recall makes somebody wait, but never grants a lock wrongly.
 //!
-//! [`super::cached_write_lock`] does the same for the write lock. A cache also has the database's current transaction
-//! numbers ([`LockCaches::share_txids`]).
+//! The gate's `hold` describes the holder of the write lock, which can be cached too ([`super::cached_write_lock`]). A
+//! cache also tells its program the database's current transaction numbers ([`LockCaches::share_txids`]). Replies go
+//! into `deferred`, which sends them when the database's mutex is released.
 //!
 //! # Rules
 //! - **Only idle locks are touched.** A cached lock stays in the daemon's table. The daemon takes it back, or moves its
@@ -22,7 +24,6 @@
 //!   Without this, the process's exclusive lock replaces its cached one, and its next transaction reads without any
 //!   lock.
 
-use std::cell::RefCell;
 use std::fs::File;
 use std::sync::Arc;
 
@@ -32,10 +33,10 @@ use super::state::State;
 use super::storage::Storage;
 use crate::file_api::{Handle, LockRequest, Owner};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
-use litefs_py_logic::gate::{Event, FileLocks, Gate, LifeStage, LockOwner};
+use litefs_py_logic::gate::{Event, FileLocks, Gate, LifeStage};
 use litefs_py_logic::locks::{CachedLock, intersection};
 use litefs_py_logic::sqlite::locks::{READ0, READERS};
-use litefs_py_store::{self as store, JournalMode, LockCache, SharedTxids, StoreError};
+use litefs_py_store::{self as store, LockCache, SharedTxids, StoreError};
 
 /// The bytes of the wal-index that SQLite locks for its read marks.
 pub const READ_LOCKS: ByteRange = ByteRange { start: READ0, end: READ0 + READERS as u64 - 1 };
@@ -75,7 +76,7 @@ fn read_locks_to_recall(request: LockRequest) -> impl Fn(Owner) -> Option<ByteRa
 /// The lock caches of one database, one for each handle and owner.
 #[derive(Default)]
 pub struct LockCaches {
-    all: Vec<LockCache>,
+    pub(super) all: Vec<LockCache>,
     /// The transaction numbers that all caches contain at present. `None` means that they have to be written again.
     txids: Option<SharedTxids>,
     /// A timer is going to recall the write lock. A program can have that lock cached only while this is true.
@@ -125,7 +126,8 @@ impl LockCaches {
         }
     }
 
-    /// The cache of the application that holds the write lock of the WAL.
+    /// The cache of the program that holds the WAL's write lock. It is `None` for a writer with a rollback journal, and
+    /// if the daemon itself holds the lock.
     pub fn of_writer(&self, gate: &Gate) -> Option<&LockCache> {
         let hold = gate.hold.filter(|hold| !hold.has_journal())?;
         let owner = hold.application()?;
@@ -137,7 +139,7 @@ impl LockCaches {
         self.all.extract_if(.., |cache| matches(cache)).collect()
     }
 
-    /// Lets the program keep a read lock that was just granted.
+    /// Lets the program keep a read lock that was just granted, unless it has the database to itself.
     pub fn note_granted(&self, locks: &FileLocks, request: LockRequest) {
         let is_read_lock = request.file == LockFile::Shm
             && request.kind == LockKind::Shared
@@ -162,56 +164,19 @@ impl LockCaches {
         };
         self.all.iter().filter_map(with_range).collect()
     }
-
-    /// Moves an unused read mark of the wal-index to the end of the WAL. The next reader then finds a mark that fits,
-    /// and saves the two lock requests with which it would set one. `next_end` is the last frame of a commit that is
-    /// not in the wal-index yet, if the mark is meant for that commit.
-    ///
-    /// A mark must not move beneath a reader. The caller holds the database's mutex, so the daemon grants no lock
-    /// meanwhile. A program could still reuse an idle cached lock, so those are *suspended* (blocked) until the end.
-    pub fn offer_read_mark(&self, storage: &Storage, locks: &FileLocks, next_end: Option<u32>) {
-        if storage.mode() != JournalMode::Wal {
-            return;
-        }
-        let suspended = RefCell::new(Vec::new());
-        // A mark is free if each of its holders has it only as an idle cached lock.
-        let suspend_if_free = |mark| {
-            locks.holders_of_read_mark(mark).all(|holder| {
-                let Some(lock) = self.suspend_idle_lock(holder, mark) else { return false };
-                suspended.borrow_mut().push(lock);
-                true
-            })
-        };
-        if let Err(error) = storage.store().wal().preset_read_mark(next_end, suspend_if_free) {
-            tracing::debug!(database = %storage.name(), %error, "no read mark was set");
-        }
-        suspended.take().into_iter().for_each(CachedLock::resume);
-    }
-
-    /// Suspends and returns the lock of `holder` on this read mark, if that lock is cached and idle.
-    fn suspend_idle_lock(&self, holder: LockOwner, mark: usize) -> Option<CachedLock<'_>> {
-        for cache in self.all.iter().filter(|cache| holder == LockOwner::App(Owner(cache.owner))) {
-            if let Some(lock) = cache.read_lock(mark).map(CachedLock)
-                && lock.suspend()
-            {
-                return Some(lock);
-            }
-        }
-        None
-    }
 }
 
 /// Creates a lock cache for the requester. Returns the file that the program maps, or `None` if it gets no cache.
 pub fn begin_lock_cache(database: &Arc<Database>, request: LockRequest) -> Option<File> {
     // A cache exists already if the kernel has repeated the request, or the program has loaded the library twice.
     database.end_lock_caches(|cache| belongs_to(cache, request));
-    let state = &mut *database.monitor.lock();
+    let state = &mut *database.state.lock();
     state.lock_caches.create(&database.storage, state.gate.locks(), request)
 }
 
 impl Database {
     /// Recalls the cached locks that could conflict with `request`: the write lock, and then the read locks.
-    pub(super) fn recall_locks_in_the_way(
+    pub(super) fn recall_conflicting_cached_locks(
         self: &Arc<Self>,
         state: &mut State,
         request: LockRequest,
@@ -219,6 +184,15 @@ impl Database {
     ) {
         self.reconcile_cached_write_lock(state, request, deferred);
         self.recall_read_locks(state, read_locks_to_recall(request), deferred);
+    }
+
+    /// Recalls the cached read locks of all programs.
+    pub(super) fn recall_all_read_locks(
+        self: &Arc<Self>,
+        state: &mut State,
+        deferred: &mut Deferred,
+    ) {
+        self.recall_read_locks(state, |_owner| Some(READ_LOCKS), deferred);
     }
 
     /// Recalls cached read locks. `bytes_of` maps each lock owner to the bytes of the wal-index to recall from it.
@@ -243,7 +217,6 @@ impl Database {
     ) {
         for byte in bytes.start..=bytes.end {
             let Some(lock) = read_lock_at(cache, byte) else { continue };
-            // If the program is using the lock, the recall makes it send its next unlock to the daemon.
             let was_idle = lock.recall();
             if !was_idle {
                 continue;
@@ -252,6 +225,7 @@ impl Database {
             let unlock =
                 LockRequest::unlock(Handle(cache.handle), Owner(cache.owner), LockFile::Shm, range);
             self.step_gate(state, Event::Unlock(unlock), deferred);
+            // The lock has left the gate's table, so it is marked as not cached.
             lock.clear();
         }
     }

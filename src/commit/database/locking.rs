@@ -1,10 +1,14 @@
 //! Takes the POSIX lock requests of programs from the FUSE mount to the database's gate, and answers them.
 //!
 //! The *gate* is the state machine that has SQLite's lock tables. It grants the write lock only while this node has the
-//! cluster's lock, so its answer may come later, and the request waits in [`Requests`] meanwhile. Some requests are
-//! refused before they reach the gate ([`check_request`]). `EAGAIN` means "busy" to SQLite.
+//! cluster's lock, so its answer may come later, and the request waits in [`Requests`] meanwhile. `EAGAIN` means "busy"
+//! to SQLite.
 //!
-//! A program that has loaded this project's native library keeps its locks between transactions, in a *lock cache*.
+//! [`check_request`] refuses some requests before they reach the gate. Above all, only the node that runs a supervised
+//! application, and so has its *grant*, may write that application's databases.
+//!
+//! A program that has loaded this project's native library keeps its locks between transactions, in a *lock cache*. The
+//! daemon *recalls* such locks, which takes them back, before it handles a request that they could conflict with.
 //! Replies go into `deferred`, which sends them when the database's mutex is released.
 //!
 //! # Rules
@@ -46,7 +50,7 @@ pub fn lock_request(database: &Arc<Database>, request: LockRequest, reply: Reply
         return database.shared.admission.leave_unanswered(reply);
     }
     database.with_state(|state, deferred| {
-        database.recall_locks_in_the_way(state, request, deferred);
+        database.recall_conflicting_cached_locks(state, request, deferred);
         if request.kind == LockKind::Unlock {
             database.step_gate(state, Event::Unlock(request), deferred);
             database.answer_with_delay(state, request, reply, Ok(()), deferred);
@@ -66,25 +70,26 @@ fn check_request(storage: &Storage, state: &State, request: LockRequest) -> Resu
     state.refuse_if_diverged(storage)?;
     let is_other_changing_journal_mode = state.wal_suspension.locks_out(request);
     if is_other_changing_journal_mode
-        || refuse_without_grant(storage, state, request)
-        || (request.is_to_write() && has_lost_lock(storage, request.pid))
+        || lacks_grant(storage, state, request)
+        || (request.is_to_write() && has_lost_file_lock(storage, request.pid))
     {
         return Err(Errno(libc::EAGAIN));
     }
     Ok(())
 }
 
-/// Records what a request shows about its program.
+/// Updates the state with what a request shows about its program.
 fn note_request(storage: &Storage, state: &mut State, request: LockRequest) {
-    // The program may be continuing a change of the journal mode.
-    state.suspend_wal_for_writer(storage, request);
+    // If the program goes on with a change of the journal mode, the WAL has to be hidden from the mount again.
+    state.suspend_wal_again_for_writer(storage, request);
     // It may use the shared wal-index, although it has `locking_mode=EXCLUSIVE`.
-    exclusive_use::note_shared_index(state, request);
+    exclusive_use::note_shm_lock(state, request);
     // Closing the handle has to release this owner's locks.
     state.handles.note_locker(request);
     if begins_to_read(state, request) {
         // A process that sees the file without its directory, as in a container, would use a WAL outside the
-        // mount. So after each SHARED lock, the process has to show again that it sees the directory.
+        // mount. So after each SHARED lock, the process has to show again that it sees the directory. SQLite does that by
+        // looking for a journal or a WAL.
         state.handles.note_evidence(request.handle, Evidence::BeginsToRead);
     }
 }
@@ -114,6 +119,7 @@ impl Database {
                 state.lock_caches.note_granted(state.gate.locks(), request);
                 return deferred.answer(reply, Ok(()));
             }
+            // Another owner has a conflicting lock, or the request is not allowed at present.
             Answer::Busy => libc::EAGAIN,
             // Another local program holds the write lock, or is next in line for it.
             Answer::Taken => {
@@ -153,7 +159,7 @@ impl Database {
         let request =
             LockRequest::unlock(handle, owner, file, ByteRange { start: 0, end: u64::MAX });
         self.with_state(|state, deferred| {
-            self.recall_locks_in_the_way(state, request, deferred);
+            self.recall_conflicting_cached_locks(state, request, deferred);
             self.step_gate(state, Event::Unlock(request), deferred);
         });
     }
@@ -195,19 +201,19 @@ fn try_until(database: &Arc<Database>, deadline: Instant, request: LockRequest, 
 /// Whether this is a request for the write lock on a database of a supervised application that the requester may not
 /// write. Only the node that runs the application may (`is_granted`). And a handle from an earlier run on this node is
 /// *fenced*: its process has outdated data, and never writes again. The refusal is logged.
-fn refuse_without_grant(storage: &Storage, state: &State, request: LockRequest) -> bool {
-    let is_fenced_off = request.is_to_write()
+fn lacks_grant(storage: &Storage, state: &State, request: LockRequest) -> bool {
+    let is_refused = request.is_to_write()
         && (state.handles.is_fenced(request) || !storage.shared().is_granted(storage.name()));
-    if is_fenced_off {
+    if is_refused {
         let why = "this database belongs to an application that runs elsewhere, or that has moved since the \
                    program opened it; litefs-py app list shows where it runs";
         storage.error_log().refusal("no grant", request.pid, why);
     }
-    is_fenced_off
+    is_refused
 }
 
 /// Whether a process must not write, because it has lost its lock on an ordinary file. The refusal is logged.
-pub fn has_lost_lock(storage: &Storage, pid: u32) -> bool {
+pub fn has_lost_file_lock(storage: &Storage, pid: u32) -> bool {
     let has_lost_lock = storage.shared().has_lost_lock(pid);
     if has_lost_lock {
         storage.error_log().refusal("lost lock", pid, LOST_LOCK);

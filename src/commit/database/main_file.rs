@@ -11,7 +11,7 @@ impl Database {
     pub(super) fn overlay_wal_on_reads(&self) -> Result<(), StoreError> {
         // This returns the mutex's guard, under which no program gets a lock, or `None` if there is nothing to do.
         let keep_programs_out = || {
-            let state = self.monitor.lock();
+            let state = self.state.lock();
             let is_unlocked = state.gate.locks().application_locks_on_database().next().is_none();
             (is_unlocked && self.storage.has_frames()).then_some(state)
         };

@@ -1,7 +1,8 @@
 //! The mutex of one database, with the questions and waits that need only the state that it guards.
 //!
 //! The main part of that state is the *gate*, the state machine with the database's SQLite locks. Its `hold` describes the
-//! holder of the write lock, and a *step* is its handling of one event.
+//! holder of SQLite's write lock, and a *step* is its handling of one event. To grant that lock, the node needs a second
+//! one from the Raft leader, the *cluster's write lock*.
 //!
 //! The gate also has the *queue* of transactions that the Raft log has committed. One is *applied* when it is in this
 //! node's files, and *visible* when a new reader sees it. The *replay* is the applying of the entries that the node finds
@@ -29,8 +30,8 @@ const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct StateMonitor {
     /// A mutex that may be held during disk I/O.
     state: DiskMutex<State>,
-    /// Notified when a transaction was applied or became visible.
-    applied: Notify,
+    /// Notified when a transaction was applied or became visible, the queue was dropped, or the WAL's tail was decided.
+    progress: Notify,
     /// Notified when the entries that must be applied before applications get access are applied.
     replayed: Condvar,
     /// Notified after each step of the gate.
@@ -41,7 +42,7 @@ impl StateMonitor {
     pub(super) fn new(gate: Gate) -> Self {
         Self {
             state: DiskMutex::new(State::new(gate)),
-            applied: Notify::new(),
+            progress: Notify::new(),
             replayed: Condvar::new(),
             stepped: Condvar::new(),
         }
@@ -53,8 +54,8 @@ impl StateMonitor {
 
     // ---- Notifications
 
-    pub(super) fn notify_applied(&self) {
-        self.applied.notify_waiters();
+    pub(super) fn notify_progress(&self) {
+        self.progress.notify_waiters();
     }
 
     pub(super) fn notify_replayed(&self) {
@@ -65,9 +66,10 @@ impl StateMonitor {
         self.stepped.notify_all();
     }
 
-    /// Ends when the next transaction is applied or becomes visible.
+    /// Ends at the next [`Self::notify_progress`].
+    // RENAME next_applied -> next_progress
     pub(crate) fn next_applied(&self) -> Notified<'_> {
-        self.applied.notified()
+        self.progress.notified()
     }
 
     /// Releases the mutex until the gate's next step. Returns false if none came before `deadline`.
@@ -122,8 +124,9 @@ impl StateMonitor {
         matches!(self.state.lock().gate.cluster_lock, ClusterLock::Held(_))
     }
 
-    /// Whether only this process has connections on this node, and none of them writes. That is known only in WAL mode,
-    /// where each connection keeps a lock.
+    /// Whether only the process `pid` has connections on this node, and none of them writes. That is known only in WAL
+    /// mode, where each connection keeps a lock.
+    // RENAME is_idle_in -> is_used_only_by_idle_process
     pub(crate) fn is_idle_in(&self, pid: u32) -> bool {
         let gate = &self.state.lock().gate;
         !gate.has_writer() && gate.locks().pids().into_iter().eq([pid])
@@ -143,6 +146,7 @@ impl StateMonitor {
     // ---- The queue
 
     /// The number of committed entries that readers on this node do not see yet.
+    // RENAME behind -> queued_entries
     pub fn behind(&self) -> usize {
         self.state.lock().gate.queue.len()
     }
@@ -166,7 +170,7 @@ impl StateMonitor {
             let mut state = self.state.lock();
             if !state.gate.is_applying() {
                 state.gate.forget_queued(snapshot.index);
-                self.applied.notify_waiters();
+                self.progress.notify_waiters();
                 return state.gate.incarnation.is_some();
             }
             drop(state);
@@ -175,7 +179,7 @@ impl StateMonitor {
     }
 
     /// Empties the queue of a lost database, and returns the incarnation to fetch. The caller must then ask for a copy
-    /// that covers all entries so far. Returns `None` if the database is not lost.
+    /// that covers all entries so far. Returns `None` if the database is not lost, or has no incarnation.
     pub(crate) fn begin_fetch(&self) -> Option<Incarnation> {
         let mut state = self.state.lock();
         if !matches!(state.gate.stage, LifeStage::Lost { .. }) {
@@ -195,16 +199,16 @@ impl StateMonitor {
         self.until(|gate| gate.is_visible_up_to(index)).await;
     }
 
-    /// Waits until the log has accepted or refused the WAL's *tail*: the write-behind or group commits, which are
-    /// written to the WAL before the log has them.
+    /// Waits until the log has accepted or refused the WAL's *tail*: the commits that were written to the WAL before the
+    /// log had decided them ([`super::tail`]).
     pub(super) async fn until_tail_is_decided(&self) {
         self.until(|gate| !matches!(gate.tail, Tail::Pending { .. })).await;
     }
 
-    /// Waits until `condition` holds, and checks it again after each [`Self::notify_applied`].
+    /// Waits until `condition` holds, and checks it again after each [`Self::notify_progress`].
     async fn until(&self, condition: impl Fn(&Gate) -> bool) {
         loop {
-            let changed = self.applied.notified();
+            let changed = self.progress.notified();
             tokio::pin!(changed);
             // The wait is registered before the check, so that a notification in between is not missed.
             changed.as_mut().enable();

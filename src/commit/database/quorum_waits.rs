@@ -1,8 +1,9 @@
 //! Finds out whether a quorum is reachable, and waits for the earlier changes that a new one must not overtake.
 //!
 //! Two kinds of changes return to a program before the Raft log has accepted or refused them (their *verdict*). *Pending
-//! commits* are SQLite transactions under write-behind. A *record* describes one change of ordinary files, such as a
-//! rename. A later change first sends them to the log, and waits for the verdict.
+//! commits* are SQLite transactions of an application that has chosen this, which is called write-behind. A *record*
+//! describes one change of ordinary files, such as a rename. A later change first sends them to the log, and waits for
+//! the verdict. In an application's directory, that concerns the pending commits of that directory, and elsewhere all.
 //!
 //! Calls that would hang during an outage ask about the quorum first. [`Shared::has_recent_quorum`] only looks at the last
 //! answer, and [`Shared::confirm_quorum`] makes a round trip.
@@ -22,6 +23,9 @@ use litefs_py_logic::pending::UncommittedRecords;
 
 /// How long [`Shared::commit_records`] waits while a quorum answers. The records may have to wait for earlier ones.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The work that has to succeed before a proposal is sent. It returns whether it has.
+type Preparation = BoxFuture<'static, bool>;
 
 impl Shared {
     /// Whether a quorum has answered within [`SILENCE_MAX`], so that a change of the files is worth trying.
@@ -105,11 +109,11 @@ impl Shared {
         };
         // The caller may run on another executor, and only the timers need tokio. So they get a task of their own,
         // which ends at the timeout or the silence, and the verdict wakes the caller directly.
-        let given_up =
+        let deadline_or_silence =
             self.runtime.spawn(async move { tokio::time::timeout(timeout, silence).await });
-        match select(decided, given_up).await {
-            Either::Left((is_committed, given_up)) => {
-                given_up.abort();
+        match select(decided, deadline_or_silence).await {
+            Either::Left((is_committed, timer_task)) => {
+                timer_task.abort();
                 Ok(is_committed)
             }
             Either::Right(_) => Err(unavailable("no quorum answers in time")),
@@ -118,15 +122,14 @@ impl Shared {
 
     /// Makes a proposal for `database` wait for the pending commits that it must not overtake.
     ///
-    /// A `preparation` is the work that must return true before a proposal is sent, and `None` means that there is
-    /// none. The result is a preparation that first runs the given one, and then waits up to `timeout` for those
-    /// commits.
+    /// Those commits are sent at once. The result first runs `preparation`, if there is one, and then waits for their
+    /// verdict. It fails if `preparation` does, or if the verdict takes longer than `timeout`.
     pub(crate) fn then_wait_for_pending(
         &self,
         database: &DatabaseName,
         timeout: Option<Duration>,
-        preparation: Option<BoxFuture<'static, bool>>,
-    ) -> Option<BoxFuture<'static, bool>> {
+        preparation: Option<Preparation>,
+    ) -> Option<Preparation> {
         let Some(decided) = self.pending.flush_commits_preceding(database.as_str().as_bytes())
         else {
             return preparation;

@@ -7,8 +7,8 @@
 //! The hard part is the holder of the write lock, which a [`Hold`] describes. [`super::inherited_writer`] works out how
 //! far its transaction has come, and [`super::inherited_commit`] finishes a COMMIT that was waiting for the Raft log.
 //!
-//! The *gate* is the state machine with the database's locks. To *publish* a commit is to enter it into the wal-index.
-//! The *tail* is the commits that are in the WAL before the log has decided them.
+//! The *gate* is the state machine with the database's locks. The *tail* is the commits that are in the WAL before the
+//! log has decided them. The WAL is *suspended*, which means hidden, while a program changes the journal mode.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,10 +18,11 @@ use super::inherited_commit::ask_for_verdict;
 use super::inherited_writer::{InheritedWriter, WriterFacts};
 use super::lifecycle::Database;
 use super::lock_caches::LockCaches;
-use super::open_transaction::{OpenTransaction, WriteTracker};
+use super::open_transaction::OpenTransaction;
 use super::restart_state::{Proposal, RestartRecord, read_record};
 use super::state::State;
 use super::withheld::CommitStage;
+use super::write_tracker::WriteTracker;
 use crate::file_api::FileKind;
 use litefs_py_logic::gate::{Hold, Phase};
 use litefs_py_store::{InheritedRestartState, JournalMode, StoreError, WalTail};
@@ -35,16 +36,18 @@ pub fn resume(
     database: &Arc<Database>,
     inherited: &InheritedRestartState,
 ) -> Result<(), StoreError> {
+    // 1. Decode the record, and the last transaction that was proposed. A proposal that cannot be decoded counts as none.
     let unreadable = |reason: String| StoreError::Invalid { name: database.name.clone(), reason };
     let record = read_record(inherited).map_err(|error| unreadable(error.to_string()))?;
     let proposal = inherited.proposal.as_deref().and_then(|bytes| postcard::from_bytes(bytes).ok());
 
+    // 2. Restore the journal mode, on which the following steps depend.
     restore_wal_file(database, &record)?;
-    let mut state = database.monitor.lock();
-    state.wal_suspension.set_owner(&database.storage, record.reads_without_wal)?;
+    let mut state = database.state.lock();
+    state.wal_suspension.set_owner(&database.storage, record.wal_suspended_for)?;
 
-    // If the writer has gone, the daemon itself may be recorded as the holder. That is dropped, because the log has the
-    // outcome of the transaction.
+    // 3. Rebuild the writer's transaction. If the writer has gone, the daemon itself may be recorded as the holder of the
+    // lock. That is dropped, because the log has the outcome of the transaction.
     let recorded_hold = record.hold.filter(|hold| hold.application().is_some());
     if recorded_hold.is_none() {
         clean_up_without_writer(database)?;
@@ -54,13 +57,18 @@ pub fn resume(
     if let Some(writer) = writer {
         state.transaction = Some(rebuild_transaction(database, &record, writer)?);
     }
-    let hold = writer.map(|writer| writer.hold);
-    restore_handles_and_locks(database, &mut state, record, hold, tail)?;
-    repeat_unfinished_steps(database, &mut state, hold, tail)?;
+
+    // 4. Restore the handles and the locks, with the writer in its corrected phase.
+    let corrected_hold = writer.map(|writer| writer.hold);
+    restore_handles_and_locks(database, &mut state, record, corrected_hold, tail)?;
+    repeat_unfinished_steps(database, &mut state, corrected_hold, tail)?;
     state.record_for_restart(&database.storage);
+    // This starts the timer that closes the files of an unused database.
     database.note_use(&mut state);
     drop(state);
-    // A program such as `cp` may be in the middle of reading the database file, and must get all transactions.
+
+    // 5. Continue what programs were waiting for. One such as `cp` may be in the middle of reading the database file,
+    // and must get the transactions in the WAL too.
     database.overlay_wal_on_reads()?;
     if let Some(InheritedWriter { hold, undecided: Some(id) }) = writer {
         ask_for_verdict(database, id, hold.pid);
@@ -68,8 +76,8 @@ pub fn resume(
     Ok(())
 }
 
-/// Makes the mount show a `-wal` file if it had one. The header does not tell, because it can say WAL while this node uses
-/// a rollback journal.
+/// Makes the mount show a `-wal` file if it had one. The database's header does not tell: it is replicated, and goes on
+/// saying WAL after this node has chosen a rollback journal.
 fn restore_wal_file(database: &Database, record: &RestartRecord<'_>) -> Result<(), StoreError> {
     let is_wal_open = record.open.values().any(|opened| opened.kind == FileKind::Wal);
     let has_wal = is_wal_open || database.store.handles().wal_len()? > 0;
@@ -77,7 +85,8 @@ fn restore_wal_file(database: &Database, record: &RestartRecord<'_>) -> Result<(
     Ok(())
 }
 
-/// Removes the journal that a departed writer may have left, and publishes its last commit.
+/// Removes the journal that a departed writer may have left, and *publishes* its last commit: enters it into the
+/// wal-index.
 fn clean_up_without_writer(database: &Database) -> Result<(), StoreError> {
     if database.storage.journal_is_hot() {
         database.store.rollback_journal().remove()?;
@@ -86,6 +95,7 @@ fn clean_up_without_writer(database: &Database) -> Result<(), StoreError> {
     Ok(())
 }
 
+/// Checks the writer's recorded phase against the files, which may be a step ahead of the record.
 fn inherit_writer(
     database: &Database,
     record: &RestartRecord<'_>,
@@ -94,12 +104,12 @@ fn inherit_writer(
     tail: Option<WalTail>,
 ) -> InheritedWriter {
     let facts = WriterFacts {
-        base: record.base,
+        base: record.base_position,
         proposal,
         tail,
         head: database.store.head(),
-        applied: database.store.applied().index,
-        has_lost_nothing: hold.phase == Phase::Writing
+        head_index: database.store.applied().index,
+        is_exclusive_without_journal: hold.phase == Phase::Writing
             && has_exclusive_lock(record, &hold)
             && !database.storage.journal_is_hot(),
     };
@@ -117,11 +127,12 @@ fn rebuild_transaction(
     writer: InheritedWriter,
 ) -> Result<OpenTransaction, StoreError> {
     let hold = &writer.hold;
+    // With `locking_mode=EXCLUSIVE`, a program may keep a wal-index in its own memory.
     let has_private_index =
         hold.application().is_some_and(|owner| record.locks.has_own_index(owner));
     if has_private_index {
-        // The application has a private wal-index, so the daemon keeps the shared one up to date for it. The
-        // previous daemon may have ended before it entered the last commit there.
+        // The daemon keeps the shared wal-index up to date for such a program. The previous daemon may have ended before
+        // it entered the last commit there.
         database.store.history().publish_if_needed()?;
     }
     let tracker = WriteTracker::resume(&database.storage, hold).map_err(|error| {
@@ -131,6 +142,7 @@ fn rebuild_transaction(
     transaction.has_private_index = has_private_index;
     // A program with the exclusive lock may have made earlier transactions under it.
     transaction.reuses_lock = has_exclusive_lock(record, hold);
+    // This is `Some` if the transaction changes this node's journal mode.
     transaction.mode_after = record
         .leaves_wal
         .map(|leaves_wal| if leaves_wal { JournalMode::Rollback } else { JournalMode::Wal });
@@ -154,30 +166,35 @@ fn restore_handles_and_locks(
         Handles::inherit(record.open.into_owned(), record.fenced.into_owned(), record.backing_id);
     state.lock_caches = LockCaches::inherit(&database.store)?;
     let (tail_frame, mode) = (tail.map(|tail| tail.tip.frame), database.storage.gate_mode());
-    state.gate.resume(record.locks.into_owned(), hold, tail_frame, record.cluster, mode);
+    state.gate.resume(record.locks.into_owned(), hold, tail_frame, record.cluster_lock, mode);
     Ok(())
 }
 
-/// Repeats the steps that the previous daemon may not have finished.
+/// Repeats three steps that the previous daemon may have left unfinished.
 fn repeat_unfinished_steps(
     database: &Database,
     state: &mut State,
     hold: Option<Hold>,
     tail: Option<WalTail>,
 ) -> Result<(), StoreError> {
+    // Several commits can share a log entry, as a *group*. A flag in the wal-index tells the writer of such a tail.
     if tail.is_some_and(|tail| tail.is_group()) {
-        // A flag in the wal-index tells the writer that the tail is a group commit.
         let has_group = true;
         database.store.wal().announce_group(has_group);
     }
-    if state.lock_caches.of_writer(&state.gate).is_some() {
-        // The writer may be keeping the write lock between transactions, and the timer that takes it back is gone.
-        database.recall_write_lock_soon(state);
+
+    // A writer with a lock cache may be keeping the write lock between transactions, and the timer that takes it back
+    // has ended with the previous daemon.
+    let has_writer_with_lock_cache = state.lock_caches.of_writer(&state.gate).is_some();
+    if has_writer_with_lock_cache {
+        database.schedule_write_lock_recall(state);
     }
-    if hold.is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }))
-    {
-        // The commit may have switched the header to WAL, while its writer still reads the file without a WAL.
-        state.update_wal_suspension(&database.storage)?;
+
+    // A commit with a journal may have switched to WAL mode, and the WAL then has to be suspended for its writer.
+    let has_journal_commit = hold
+        .is_some_and(|hold| hold.has_journal() && matches!(hold.phase, Phase::Committed { .. }));
+    if has_journal_commit {
+        state.suspend_or_resume_wal_after_commit(&database.storage)?;
     }
     Ok(())
 }

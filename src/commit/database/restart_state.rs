@@ -6,7 +6,7 @@
 //! the number of connections. So the daemon appends only a *delta* with what has changed, and writes the whole record
 //! again when the store has no room for another delta.
 //!
-//! This file encodes and decodes the record, and the store keeps the bytes.
+//! This file encodes and decodes the record. The store keeps the bytes, and calls them the database's *users*.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -22,7 +22,8 @@ use litefs_py_base::{Position, TransactionId};
 use litefs_py_logic::gate::{ClusterLock, FileLocks, Hold};
 use litefs_py_store::{self as store, InheritedRestartState};
 
-/// The version of the record's format, which the writer of a record puts into its field `version`.
+/// The version of the record's format. It is stored as the last field, which the format of release 0.4.0 lacks, so
+/// decoding such a record fails, and [`read_whole`] converts it.
 pub const VERSION: u8 = 2;
 
 /// The initial capacity for encoding, which has room for the change of one connection.
@@ -35,15 +36,18 @@ pub struct RestartRecord<'a> {
     /// The holder of SQLite's write lock, and the phase of its transaction.
     pub hold: Option<Hold>,
     /// The position (transaction number and checksum) on which that transaction builds.
-    pub base: Option<Position>,
+    #[serde(rename = "base")]
+    pub base_position: Option<Position>,
     /// Whether this node has the cluster-wide write lock.
-    pub cluster: ClusterLock,
+    #[serde(rename = "cluster")]
+    pub cluster_lock: ClusterLock,
     pub open: Cow<'a, HashMap<Handle, OpenHandle>>,
     /// The id under which the kernel knows the wal-index for FUSE passthrough.
     pub backing_id: Option<u32>,
     /// The program that uses the file without the WAL, because it is changing the journal mode.
-    pub reads_without_wal: Option<Owner>,
-    /// Whether this node does without the WAL after the open transaction, if that transaction sets the journal mode.
+    #[serde(rename = "reads_without_wal")]
+    pub wal_suspended_for: Option<Owner>,
+    /// It is `Some` if the open transaction sets this node's journal mode: true for a rollback journal, false for WAL.
     pub leaves_wal: Option<bool>,
     /// The handles that must never write again, because a newer instance of their application has taken over.
     pub fenced: Cow<'a, BTreeSet<Handle>>,
@@ -129,8 +133,8 @@ pub struct RestartRecorder {
 }
 
 impl RestartRecorder {
-    /// Has the store prepare for recording when the first program opens the database, and makes sure that
-    /// the next record is written.
+    /// Call this when the first program opens the database. The store opens its files, without which it cannot keep a
+    /// record, and the next record is written even if it equals the last.
     pub fn begin(&mut self, storage: &Storage) {
         self.written = LastWritten::Nothing;
         if let Err(error) = storage.store().history().open_and_save_progress() {
@@ -159,7 +163,8 @@ impl RestartRecorder {
         if !record.open.is_empty() {
             let bytes = encode(&RecordDelta::new(record, changed))?;
             let is_written = matches!(&self.written, LastWritten::Delta(last) if *last == bytes);
-            if is_written || file.append_to_users(&bytes) {
+            let try_append = || file.append_to_users(&bytes);
+            if is_written || try_append() {
                 self.written = LastWritten::Delta(bytes);
                 return Ok(());
             }

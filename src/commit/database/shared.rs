@@ -51,11 +51,14 @@ pub struct Shared {
     pub staging_directory: std::path::PathBuf,
     pub counters: Counters,
     /// The imports and large transactions that are under way, with their progress.
+    // RENAME work -> long_work
     pub work: LongWork,
     /// Finds out whether a process that waits for a quorum has been killed.
+    // RENAME callers -> caller_watcher
     pub(crate) callers: CallerWatcher,
     names: OnceLock<NodeNames>,
-    pub(super) lost_locks: OnceLock<LostLockCheck>,
+    /// Says whether a process has lost its lock on an ordinary file.
+    pub(super) lost_lock_check: OnceLock<LostLockCheck>,
     /// Pages that reads have found corrupt.
     pub corrupt_pages: CorruptPages,
     /// The origin of [`Self::now`].
@@ -76,6 +79,7 @@ pub struct Shared {
     /// So a process whose application has moved to another node cannot write on top of that node's commits.
     pub applications: watch::Sender<Arc<Applications>>,
     /// The changes of ordinary files that the log has committed.
+    // RENAME batches -> committed_batches
     pub(crate) batches: SharedBatches,
     /// The commits and file changes that were answered early, as with write-behind, and that no quorum has yet.
     pub pending: PendingQueues,
@@ -121,7 +125,7 @@ impl Shared {
             work: LongWork::default(),
             callers: CallerWatcher::default(),
             names: OnceLock::new(),
-            lost_locks: OnceLock::new(),
+            lost_lock_check: OnceLock::new(),
             corrupt_pages: CorruptPages::default(),
             started,
             next_ticket_number: AtomicU64::new(1),

@@ -11,15 +11,16 @@ use super::error_log::UNKNOWN_PID;
 use super::group_commits::CommitGroup;
 use super::handles::Handles;
 use super::idle_close::IdleTimer;
-use super::journal_mode::WalSuspension;
 use super::leader_calls::UnresponsiveLeader;
 use super::lock_caches::LockCaches;
 use super::lock_holder::HolderTracker;
 use super::locking::Requests;
-use super::open_transaction::{OpenTransaction, WriteTracker};
+use super::open_transaction::OpenTransaction;
 use super::restart_state::{ChangedKeys, RestartRecord, RestartRecorder, VERSION};
 use super::storage::Storage;
+use super::wal_suspension::WalSuspension;
 use super::withheld::CommitStage;
+use super::write_tracker::WriteTracker;
 use crate::file_api::Errno;
 use litefs_py_base::{EntryId, Position};
 use litefs_py_logic::gate::{Gate, LifeStage, Phase};
@@ -40,9 +41,10 @@ pub(crate) struct State {
     pub handles: Handles,
     /// The locks that programs keep between their transactions.
     pub lock_caches: LockCaches,
-    /// The program for which the WAL is suspended, if there is one.
+    /// The program from which the WAL is hidden while it changes the journal mode, if there is one.
     pub wal_suspension: WalSuspension,
     /// Which program holds the write lock, for the status and for warnings.
+    // RENAME holders -> holder_tracker
     pub holders: HolderTracker,
     /// The Raft leader that has not answered the last request for the cluster-wide write lock.
     pub unresponsive_leader: UnresponsiveLeader,
@@ -56,9 +58,9 @@ pub(crate) struct State {
     are_files_removed: bool,
     /// The database is listed in [`crate::lagging::LaggingDatabases`], because its readers are behind the log.
     is_lagging: bool,
-    /// The database's last log entry when the Raft log's commit index was last synced for a program's checkpoint. It is
-    /// reset whenever a program gets the checkpoint lock, so that each checkpoint syncs once.
-    pub commit_index_synced_at: Option<EntryId>,
+    /// Set when the Raft log's commit index is synced for a program's checkpoint, to the database's last log entry at that
+    /// time. It is reset whenever a program gets the checkpoint lock, so that each checkpoint syncs once.
+    pub entry_at_commit_index_sync: Option<EntryId>,
 }
 
 impl State {
@@ -79,13 +81,33 @@ impl State {
             restart: RestartRecorder::default(),
             are_files_removed: false,
             is_lagging: false,
-            commit_index_synced_at: None,
+            entry_at_commit_index_sync: None,
         }
     }
 
     /// The stage of the COMMIT of the holder of the write lock.
-    pub fn stage(&mut self) -> Option<&mut CommitStage> {
+    pub fn commit_stage_mut(&mut self) -> Option<&mut CommitStage> {
         self.transaction.as_mut().map(|transaction| &mut transaction.stage)
+    }
+
+    /// Like [`Self::commit_stage_mut`], but only if the previous daemon has proposed that COMMIT.
+    pub fn inherited_stage_mut(&mut self) -> Option<&mut CommitStage> {
+        self.commit_stage_mut().filter(|stage| stage.was_proposed_before_restart())
+    }
+
+    /// The process that holds the write lock, or [`UNKNOWN_PID`] if there is none or the daemon cannot see it.
+    pub fn writer_pid(&self) -> u32 {
+        self.gate.hold.map_or(UNKNOWN_PID, |hold| hold.pid)
+    }
+
+    /// Whether the holder of the write lock has the database to itself, as with `locking_mode=EXCLUSIVE`.
+    pub fn has_exclusive_writer(&self) -> bool {
+        self.gate.hold.is_some_and(|hold| self.gate.writes_alone(&hold))
+    }
+
+    /// Whether the holder of the write lock uses a rollback journal.
+    pub fn has_journal_writer(&self) -> bool {
+        self.gate.hold.is_some_and(|hold| hold.has_journal())
     }
 
     /// Whether nobody has the database open, and nothing is in progress.
@@ -99,7 +121,7 @@ impl State {
     }
 
     /// Closes the files of a deleted database, unless an application still has one open.
-    pub fn close_files_if_gone(&self, storage: &Storage) {
+    pub fn close_files_if_deleted(&self, storage: &Storage) {
         if self.are_files_removed && self.handles.is_empty() {
             storage.store().release_files();
         }
@@ -108,7 +130,8 @@ impl State {
     /// Updates `is_lagging`, which says whether new readers lack an entry that the log has applied. Returns the new
     /// value, or `None` if it has not changed since the last call.
     pub fn take_lagging_change(&mut self) -> Option<bool> {
-        let is_lagging = !self.gate.is_visible_up_to(u64::MAX);
+        let any_index = u64::MAX;
+        let is_lagging = !self.gate.is_visible_up_to(any_index);
         let was_lagging = std::mem::replace(&mut self.is_lagging, is_lagging);
         (was_lagging != is_lagging).then_some(is_lagging)
     }
@@ -116,11 +139,11 @@ impl State {
     /// Whether the log's commit index has been synced for the checkpoint that a program is making. Without that sync, a
     /// power loss could leave the database file with transactions that the log does not replay.
     ///
-    /// With `locking_mode=EXCLUSIVE`, a program takes no checkpoint lock, so nothing resets the field. The sync then
-    /// counts only if the database has had no commit since.
+    /// With `locking_mode=EXCLUSIVE`, a program takes no checkpoint lock, so nothing resets `entry_at_commit_index_sync`.
+    /// The sync then counts only if the database has had no commit since.
     pub fn is_commit_index_synced(&self, storage: &Storage) -> bool {
         let has_exclusive_user = self.gate.locks().exclusive_user().is_some();
-        self.commit_index_synced_at
+        self.entry_at_commit_index_sync
             .is_some_and(|entry| !has_exclusive_user || entry == storage.store().applied())
     }
 
@@ -131,25 +154,26 @@ impl State {
             handles: self.handles.take_changed(),
         };
         let transaction = self.transaction.as_ref();
-        let users = RestartRecord {
+        let mode_after_commit = transaction.and_then(|transaction| transaction.mode_after);
+        let record = RestartRecord {
             locks: Cow::Borrowed(self.gate.locks()),
             hold: self.gate.hold,
-            base: transaction.map(|transaction| transaction.base),
-            cluster: self.gate.cluster_lock,
+            base_position: transaction.map(|transaction| transaction.base),
+            cluster_lock: self.gate.cluster_lock,
             open: Cow::Borrowed(self.handles.all_open()),
+            // The kernel knows the wal-index by this id, for FUSE passthrough.
             backing_id: self.handles.backing_id(),
-            reads_without_wal: self.wal_suspension.owner(),
-            leaves_wal: transaction
-                .and_then(|transaction| transaction.mode_after)
-                .map(|mode| mode == JournalMode::Rollback),
+            wal_suspended_for: self.wal_suspension.owner(),
+            leaves_wal: mode_after_commit.map(|mode| mode == JournalMode::Rollback),
+            // These handles belong to an earlier run of their application, and must not write.
             fenced: Cow::Borrowed(self.handles.fenced()),
             version: VERSION,
         };
-        self.restart.record(storage, &users, changed);
+        self.restart.record(storage, &record, changed);
     }
 
     /// Like [`Self::record_for_restart`], when no application had the database open until now.
-    pub fn record_first_user(&mut self, storage: &Storage) {
+    pub fn record_first_open_for_restart(&mut self, storage: &Storage) {
         self.restart.begin(storage);
         self.record_for_restart(storage);
     }
@@ -161,7 +185,7 @@ impl State {
             return false;
         };
         let has_written = match self.transaction.as_ref().map(|transaction| &transaction.tracker) {
-            Some(WriteTracker::Journal(tracker)) => tracker.has_written_database,
+            Some(WriteTracker::Journal(tracker)) => tracker.has_changed_pages,
             _ => false,
         };
         !matches!(hold.phase, Phase::Committed { .. }) && (has_written || storage.journal_is_hot())

@@ -21,7 +21,7 @@ impl Database {
     /// For how long the oldest committed transaction that is not in the files yet has been waiting. It is zero if there
     /// is none.
     pub fn apply_lag(&self) -> Duration {
-        let since = self.monitor.lock().gate.behind_since();
+        let since = self.state.lock().gate.behind_since();
         since.map_or_default(|since| self.shared.now().saturating_sub(since))
     }
 
@@ -38,7 +38,7 @@ impl Database {
     /// The program that holds the write lock. One on another node is known only while a program here waits for the
     /// lock.
     pub fn writer(&self) -> Option<LockHolder> {
-        let state = self.monitor.lock();
+        let state = self.state.lock();
         state.holders.current(&self.shared, &state.gate)
     }
 }

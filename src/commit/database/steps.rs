@@ -8,8 +8,8 @@
 //! A *step* is the handling of one event, and runs under the database's mutex. An effect may take further steps at once,
 //! so [`Database::step_gate`] is re-entrant. For example, a write transaction begins like this:
 //!
-//! 1. The program's lock request is an event, and its effect is `CallLeader`.
-//! 2. [`Database::call_leader`] gets the cluster-wide lock, and passes the event `Granted`.
+//! 1. The program's lock request is an event, and its effect is `RequestClusterLock`.
+//! 2. [`Database::call_leader`] gets the cluster-wide lock, and passes the event `ClusterLockGranted`.
 //! 3. The effect of that is `BeginWrite`, and [`Database::begin_write`] answers the program.
 //!
 //! With write-behind or group commit, the WAL can have commits that the log has not decided yet. They are its *tail*.
@@ -42,7 +42,7 @@ impl Database {
         work: impl FnOnce(&mut State, &mut Deferred) -> T,
     ) -> T {
         let mut deferred = Deferred::default();
-        let run = || work(&mut self.monitor.lock(), &mut deferred);
+        let run = || work(&mut self.state.lock(), &mut deferred);
         let may_hang = self.shared.group.sync_latency() > SYNC_WAIT_MAX;
         // `off_worker` is tokio's `block_in_place`.
         let value = if may_hang { off_worker(run) } else { run() };
@@ -101,9 +101,9 @@ impl Database {
         // The node has a list of the databases whose readers are behind the log.
         if let Some(is_lagging) = state.take_lagging_change() {
             if is_lagging {
-                self.lagging.add(self.slot, self);
+                self.lagging.add(self.runtime_id, self);
             } else {
-                self.lagging.remove(self.slot);
+                self.lagging.remove(self.runtime_id);
             }
         }
         // Programs with this project's native library read the current transaction number from shared memory.
@@ -116,7 +116,7 @@ impl Database {
         // A COMMIT from before a restart of the daemon is ended here, if the log has decided it and nobody waits for
         // it.
         self.end_inherited_unless_writer_waits(state, deferred);
-        self.monitor.notify_stepped();
+        self.state.notify_stepped();
     }
 
     fn carry_out(self: &Arc<Self>, state: &mut State, effect: Effect, deferred: &mut Deferred) {
@@ -127,8 +127,8 @@ impl Database {
                 deferred.checkpoint |=
                     end_transaction(&self.storage, &self.checkpointer, state, pid, committed);
             }
-            Effect::HideChanges => deferred.task(self, Self::drop_undecided_pages),
-            Effect::RemoveChanges => deferred.task(self, Self::abort_transaction),
+            Effect::HideChanges => deferred.task(self, Self::hide_changes),
+            Effect::RemoveChanges => deferred.task(self, Self::remove_changes),
             Effect::Doomed { pid } => {
                 count(&self.shared.counters.doomed);
                 tracing::warn!(
@@ -145,16 +145,18 @@ impl Database {
                 self.answer_lock_request(state, id, Answer::Busy, deferred);
             }
             Effect::Checkpoint { id } => {
-                deferred.task(self, move |database| database.checkpoint_for(id));
+                deferred.task(self, move |database| database.checkpoint_before_granting_lock(id));
             }
+            // The gate wants the log's decision on the tail.
             Effect::SendTail => self.shared.start_flush(&self.name),
+            // The log has refused the tail.
             Effect::UndoTail => deferred.task(self, Self::undo_tail),
+            // Other nodes' transactions can be applied. `with_state` starts that.
             Effect::Apply => deferred.apply = true,
-            // The gate "converts" a new database to WAL mode.
             Effect::SwitchToWal => deferred.task(self, Self::switch_to_wal),
             Effect::RequestClusterLock { ticket } => {
-                // A ticket identifies one request for the cluster-wide lock. `conditions` reads both values for later
-                // steps.
+                // A ticket identifies one request for the cluster-wide lock. The next number and the count of nodes are
+                // cached here, because `conditions` needs them at every step.
                 self.shared.next_ticket_number.fetch_max(ticket.number + 1, Ordering::Relaxed);
                 self.shared
                     .other_node_count
@@ -169,7 +171,7 @@ impl Database {
             // A lock has become free, or an entry has been applied. Either can make a transaction visible to readers.
             Effect::WakeWaiters => {
                 self.note_use(state);
-                self.monitor.notify_applied();
+                self.state.notify_progress();
             }
         }
     }
@@ -216,6 +218,7 @@ fn conditions(storage: &Storage, state: &State) -> Conditions {
         mode: storage.gate_mode(),
         term: shared.leadership().term,
         reaches_quorum: shared.group.has_quorum_contact(),
+        // Only the node that runs a supervised application is granted the right to write its databases.
         is_closed_to_writers: state.are_writers_paused
             || shared.admission.is_closed()
             || !shared.is_granted(storage.name()),

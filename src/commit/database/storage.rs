@@ -1,9 +1,9 @@
 //! Reads and writes the four files of one database for the FUSE mount: the database file, the rollback journal, the WAL
 //! and the wal-index (`-shm`).
 //!
-//! [`Storage`] wraps the store's files on disk. It logs their errors and turns them into errnos, knows the journal
-//! mode, and checks the pages that are read against their checksums. Nothing here knows about locks: the caller has
-//! checked that an operation is allowed.
+//! [`Storage`] wraps the `store`, which has the files on disk, and whose `handles()` are the daemon's descriptors of them.
+//! It logs their errors and turns them into errnos, knows the journal mode, and checks the pages that are read against
+//! their checksums. Nothing here knows about locks: the caller has checked that an operation is allowed.
 //!
 //! A read of the database file can differ from the file on disk in three ways ([`Storage::read_database`]):
 //!
@@ -43,13 +43,13 @@ pub struct Storage {
     store: Arc<store::Database>,
     shared: Arc<Shared>,
     /// Logs errors, and turns them into errnos.
-    log: ErrorLog,
+    errors: ErrorLog,
     /// The time of the last commit.
     last_commit: LastCommit,
     /// Invalidates the kernel's page cache of the database file.
     cache: RwLock<Arc<dyn KernelCache>>,
     /// The daemon switches new databases to WAL mode, but must not do so with this one ([`super::wal_switch`]).
-    pub(super) keeps_journal: AtomicBool,
+    pub(super) is_exempt_from_wal_switch: AtomicBool,
 }
 
 impl Storage {
@@ -58,10 +58,10 @@ impl Storage {
             name: name.clone(),
             store: Arc::clone(store),
             shared: Arc::clone(shared),
-            log: ErrorLog::new(name.clone()),
+            errors: ErrorLog::new(name.clone()),
             last_commit: LastCommit::default(),
             cache: RwLock::new(Arc::new(NoKernelCache)),
-            keeps_journal: AtomicBool::new(false),
+            is_exempt_from_wal_switch: AtomicBool::new(false),
         }
     }
 
@@ -78,7 +78,7 @@ impl Storage {
     }
 
     pub(super) fn error_log(&self) -> &ErrorLog {
-        &self.log
+        &self.errors
     }
 
     pub(crate) fn last_commit(&self) -> &LastCommit {
@@ -87,11 +87,8 @@ impl Storage {
 
     /// The journal mode that programs on this node find. It is WAL exactly if the mount has a `-wal` file.
     pub(super) fn mode(&self) -> JournalMode {
-        if self.store.journal_choice().is_wal_shown() {
-            JournalMode::Wal
-        } else {
-            JournalMode::Rollback
-        }
+        let has_wal_file = self.store.journal_choice().is_wal_shown();
+        if has_wal_file { JournalMode::Wal } else { JournalMode::Rollback }
     }
 
     pub(super) fn is_wal(&self) -> bool {
@@ -110,12 +107,12 @@ impl Storage {
         let is_checkpointed =
             || self.store.wal().backfill().is_ok_and(|(frames, backfilled)| frames <= backfilled);
         // The store closes the files of an unused database only when the WAL is empty.
-        let are_files_open = || !self.store.handles().has_nothing_to_close();
-        self.is_wal() && are_files_open() && !is_checkpointed()
+        let are_files_closed = || self.store.handles().has_nothing_to_close();
+        self.is_wal() && !are_files_closed() && !is_checkpointed()
     }
 
     /// The page size and the number of pages of the committed database.
-    pub(super) fn shape(&self) -> DatabaseShape {
+    pub(super) fn committed_size(&self) -> DatabaseShape {
         let page_size = Some(self.store.page_size()).filter(|size| *size != 0);
         DatabaseShape { page_size, pages: self.store.pages() }
     }
@@ -139,10 +136,10 @@ impl Storage {
         let mut bytes = vec![0; len as usize];
         let read = match kind {
             FileKind::Database => return self.read_database(offset, bytes),
-            FileKind::Wal => self.log.io(read_full(self.files()?.wal(), offset, &mut bytes))?,
-            FileKind::Shm => self.log.io(read_full(self.files()?.shm(), offset, &mut bytes))?,
+            FileKind::Wal => self.errors.io(read_full(self.files()?.wal(), offset, &mut bytes))?,
+            FileKind::Shm => self.errors.io(read_full(self.files()?.shm(), offset, &mut bytes))?,
             FileKind::Journal => match self.journal_file() {
-                Some(journal) => self.log.io(read_full(&journal, offset, &mut bytes))?,
+                Some(journal) => self.errors.io(read_full(&journal, offset, &mut bytes))?,
                 None => 0,
             },
         };
@@ -157,15 +154,15 @@ impl Storage {
         // This is a lock guard. It keeps a checkpoint from ending between the read of the file and that of the frames.
         let shown_frames = files.shown_frames();
         let read = self.store.overlay().read(offset, &mut bytes);
-        bytes.truncate(read.map_err(|error| self.log.errno(&error))?);
-        // Pages that have a shown frame are replaced with that frame from the WAL.
-        self.log.io(shown_frames.cover(files.wal(), offset, len, &mut bytes))?;
+        bytes.truncate(read.map_err(|error| self.errors.errno(&error))?);
+        // `cover` overwrites the pages in `bytes` that have a shown frame with that frame from the WAL.
+        self.errors.io(shown_frames.cover(files.wal(), offset, len, &mut bytes))?;
         drop(shown_frames);
         self.check_for_corruption(offset, &bytes)?;
         if self.mode() == JournalMode::Rollback {
             // This changes the header only if it says WAL, and this node has left that mode.
             let patched = self.store.journal_choice().patch_header(offset, &mut bytes);
-            patched.map_err(|error| self.log.errno(&error))?;
+            patched.map_err(|error| self.errors.errno(&error))?;
         }
         Ok(bytes)
     }
@@ -182,11 +179,11 @@ impl Storage {
                 .store
                 .file_writer()
                 .write_checkpointed(offset, data)
-                .map_err(|error| self.log.errno(&error)),
-            FileKind::Wal => self.log.io(self.files()?.wal().write_all_at(data, offset)),
-            FileKind::Shm => self.log.io(self.files()?.shm().write_all_at(data, offset)),
+                .map_err(|error| self.errors.errno(&error)),
+            FileKind::Wal => self.errors.io(self.files()?.wal().write_all_at(data, offset)),
+            FileKind::Shm => self.errors.io(self.files()?.shm().write_all_at(data, offset)),
             FileKind::Journal => match self.journal_file() {
-                Some(journal) => self.log.io(journal.write_all_at(data, offset)),
+                Some(journal) => self.errors.io(journal.write_all_at(data, offset)),
                 None => Err(Errno(libc::ENOENT)),
             },
         }
@@ -198,27 +195,31 @@ impl Storage {
                 .store
                 .file_writer()
                 .truncate_checkpointed(len)
-                .map_err(|error| self.log.errno(&error)),
-            FileKind::Wal => self.log.io(self.files()?.truncate_wal(len)),
-            FileKind::Shm => self.log.io(self.files()?.shm().set_len(len)),
+                .map_err(|error| self.errors.errno(&error)),
+            FileKind::Wal => self.errors.io(self.files()?.truncate_wal(len)),
+            FileKind::Shm => self.errors.io(self.files()?.shm().set_len(len)),
             FileKind::Journal => match self.journal_file() {
-                Some(journal) => self.log.io(journal.set_len(len)),
+                Some(journal) => self.errors.io(journal.set_len(len)),
                 None => Err(Errno(libc::ENOENT)),
             },
         }
     }
 
     pub(super) fn len_of(&self, kind: FileKind) -> Result<u64, Errno> {
-        let file_len = |file: &File| self.log.io(file.metadata().map(|metadata| metadata.len()));
+        let file_len = |file: &File| self.errors.io(file.metadata().map(|metadata| metadata.len()));
         match kind {
             FileKind::Database => {
                 // The shown frames may add pages to the file.
                 let len_with_frames = self.store.handles().shown_len();
-                let stored = self.store.overlay().size().map_err(|error| self.log.errno(&error));
+                let stored = self.store.overlay().size().map_err(|error| self.errors.errno(&error));
                 Ok(stored?.max(len_with_frames))
             }
-            FileKind::Wal => self.store.handles().wal_len().map_err(|error| self.log.errno(&error)),
-            FileKind::Shm => self.store.handles().shm_len().map_err(|error| self.log.errno(&error)),
+            FileKind::Wal => {
+                self.store.handles().wal_len().map_err(|error| self.errors.errno(&error))
+            }
+            FileKind::Shm => {
+                self.store.handles().shm_len().map_err(|error| self.errors.errno(&error))
+            }
             FileKind::Journal => match self.journal_file() {
                 Some(journal) => file_len(&journal),
                 None => Err(Errno(libc::ENOENT)),
@@ -227,7 +228,7 @@ impl Storage {
     }
 
     pub(super) fn files(&self) -> Result<Arc<OpenFiles>, Errno> {
-        self.store.files().map_err(|error| self.log.errno(&error))
+        self.store.files().map_err(|error| self.errors.errno(&error))
     }
 
     fn journal_file(&self) -> Option<Arc<File>> {
@@ -252,7 +253,7 @@ impl Storage {
         // Offset 0 with length 0 stands for the whole file.
         self.kernel_cache().invalidate(0, 0);
         if let Err(error) = self.store.rollback_journal().remove() {
-            self.log.failed("removing a dead writer's journal", &error);
+            self.errors.failed("removing a dead writer's journal", &error);
         }
     }
 

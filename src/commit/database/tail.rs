@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use super::commit_frame_write::CommitFrameWrite;
 use super::deferred::Deferred;
 use super::lifecycle::Database;
 use super::locking;
@@ -26,31 +27,26 @@ use litefs_py_logic::gate::Event;
 use litefs_py_logic::sqlite::WalTip;
 use litefs_py_store::Preview;
 
-/// An application's write to the WAL that completes a transaction, and has not been performed yet.
-#[derive(Clone, Copy)]
-pub struct CommitFrameWrite<'a> {
-    pub transaction: &'a WalTransaction,
-    pub offset: u64,
-    pub data: &'a [u8],
-}
-
 impl Database {
     /// Whether the writer's transaction may be added to the WAL's tail.
     pub(super) fn may_join_tail(&self, state: &State, transaction: &WalTransaction) -> bool {
-        // A reader whose snapshot includes an undone ("withdrawn") group commit has to get the committed pages in place of
-        // its frames, until the WAL is restarted with new salts. The store can do that for only one group, so no new tail
-        // begins before then.
-        let withdrawn = self.store.history().withdrawn_group();
+        // A reader whose snapshot includes an undone group commit gets the committed pages in place of its frames. The
+        // store can do that for only one group, so no new tail begins until the WAL is restarted, with new salts.
+        let undone_group = self.store.history().withdrawn_group();
+        let has_undone_group_in_this_wal =
+            undone_group.is_some_and(|group| group.salts == transaction.tip.salts);
+        // `latest` has the last frame of each changed page.
         !transaction.latest.is_empty()
             && state.gate.may_become_pending()
-            && withdrawn.is_none_or(|group| group.salts != transaction.tip.salts)
+            && !has_undone_group_in_this_wal
+            // A fenced writer is left over from an earlier run of its application.
             && !self.is_writer_fenced.load(Ordering::SeqCst)
             // A process whose lock on an ordinary file has expired must not commit: another node may be doing its work.
-            && !state.gate.hold.is_some_and(|hold| locking::has_lost_lock(&self.storage, hold.pid))
+            && !state.gate.hold.is_some_and(|hold| locking::has_lost_file_lock(&self.storage, hold.pid))
     }
 
     /// Performs the write that completes a transaction, which is pending from then on. Returns the number of bytes
-    /// written.
+    /// written. `epoch` labels the tail: it is the application's run under write-behind, and a constant for a group.
     pub(super) fn add_to_tail(
         self: &Arc<Self>,
         state: &mut State,
@@ -73,8 +69,8 @@ impl Database {
         }
         self.store.history().add_pending(epoch, first_frame, tip);
         self.step_gate(state, Event::Pending { last_frame }, deferred);
-        // The writer may keep its lock for the next transaction, and then sends no unlock at which to set a read mark.
-        self.offer_next_read_mark(state, tip);
+        // This saves the writer's next transaction two lock requests.
+        self.preset_read_mark_if_lock_is_cached(state, tip);
         Ok(data.len() as u32)
     }
 
@@ -105,23 +101,25 @@ impl Database {
         let suspension = self.shared.pending.suspend(Some(&self.name));
         // A commit that has just passed the check for a suspension holds the mutex until it is in the tail. Taking the
         // mutex waits for such a commit.
-        drop(self.monitor.lock());
+        drop(self.state.lock());
         suspension
     }
 
     /// Undoes a refused tail with further frames that restore the committed pages. The gate has locked out all writers.
     pub(super) fn undo_tail(self: &Arc<Self>) {
-        // The COMMITs of a group have not returned, so no copy of them is needed.
+        // With write-behind, the application was told that the commits had succeeded, so the operator gets a copy of the
+        // database with them. The COMMITs of a group have not returned.
         if !self.has_group_commit() {
             self.set_tail_aside();
         }
         if let Err(error) = self.store.tail().undo() {
             // The files of a deleted database may be closed, and need no undo.
-            if self.monitor.is_deleted() {
+            if self.state.is_deleted() {
                 return;
             }
             self.storage.error_log().exit_to_recover("undoing refused commits", &error);
         }
+        // That file would make the next start save such a copy.
         self.remove_sync_marker();
         self.with_state(|state, deferred| {
             self.end_group(state);

@@ -20,11 +20,11 @@ impl Database {
     pub fn close_all_handles(self: &Arc<Self>) {
         // A lock cache is shared memory in which a program keeps its locks between transactions. All are removed.
         self.end_lock_caches(|_| true);
-        let mut state = self.monitor.lock();
+        let mut state = self.state.lock();
         let was_open = state.handles.remove_all();
         let owners = state.gate.locks().applications();
         drop(state);
-        if was_open && let Err(error) = replace_index(&self.storage, &self.monitor) {
+        if was_open && let Err(error) = replace_index(&self.storage, &self.state) {
             tracing::warn!(
                 database = %self.name, %error,
                 "programs that had the database open may read old rows; restart them"

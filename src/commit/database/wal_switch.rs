@@ -6,15 +6,16 @@
 //!
 //! The *gate*, the state machine with the database's locks, picks the time. [`Storage::gate_mode`] tells it whether the
 //! database is to be switched, and it then calls for [`Database::switch_to_wal`]. It keeps all programs out between the
-//! events `ConversionBegins` and `ConversionEnds`.
+//! events `WalSwitchBegins` and `WalSwitchEnds`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::lifecycle::Database;
-use super::open_transaction::{OpenTransaction, WriteTracker};
+use super::open_transaction::OpenTransaction;
 use super::storage::Storage;
 use super::withheld::{JournalOperation, OperationReply, Withheld};
+use super::write_tracker::WriteTracker;
 use litefs_py_logic::capture::JournalCommit;
 use litefs_py_logic::gate::{Event, Mode};
 use litefs_py_store::{self as store, JournalMode, StoreError};
@@ -30,23 +31,25 @@ impl Storage {
             JournalMode::Rollback if self.store().journal_choice().overrides_to_rollback() => {
                 Mode::Rollback
             }
-            // The database was copied in as a file and only read since. Reading a file must not change its bytes.
-            JournalMode::Rollback
-                if self.last_commit().get(self.store()).is_some_and(|time| time.is_copy) =>
-            {
+            JournalMode::Rollback if self.is_unchanged_copy() => Mode::Rollback,
+            JournalMode::Rollback if self.is_exempt_from_wal_switch.load(Ordering::Relaxed) => {
                 Mode::Rollback
             }
-            JournalMode::Rollback if self.keeps_journal.load(Ordering::Relaxed) => Mode::Rollback,
             JournalMode::Rollback if self.shared().settings.current().turn_to_wal => Mode::New,
             JournalMode::Rollback => Mode::Rollback,
         }
+    }
+
+    /// Whether the database was copied in as a file, and only read since. Reading a file must not change its bytes.
+    fn is_unchanged_copy(&self) -> bool {
+        self.last_commit().get(self.store()).is_some_and(|last_commit| last_commit.is_copy)
     }
 
     /// Records whether the last commit has left its journal file in place, as the modes TRUNCATE and PERSIST do. The
     /// daemon does not switch such a database to WAL mode. Its program sets that mode in each connection, and would
     /// have to leave WAL mode for it, which fails while another connection is open.
     pub(super) fn note_journal_commit(&self, keeps_journal: bool) {
-        self.keeps_journal.store(keeps_journal, Ordering::Relaxed);
+        self.is_exempt_from_wal_switch.store(keeps_journal, Ordering::Relaxed);
     }
 
     /// Exempts the database from the switch if an extension keeps bytes at the end of each page, such as a checksum
@@ -55,7 +58,7 @@ impl Storage {
     fn exempt_if_bytes_reserved(&self) -> bool {
         let header = self.store().handles().header().ok().flatten();
         let has_reserved_bytes = header.is_some_and(|header| header.reserved > 0);
-        self.keeps_journal.store(has_reserved_bytes, Ordering::Relaxed);
+        self.is_exempt_from_wal_switch.store(has_reserved_bytes, Ordering::Relaxed);
         has_reserved_bytes
     }
 }
@@ -67,25 +70,27 @@ impl Database {
             return self.step(Event::WalSwitchEnds);
         }
         self.with_state(|state, deferred| {
-            // Begin the transaction as an application with a rollback journal would, with the daemon as its writer.
-            let pid = std::process::id();
-            // The flag forbids the commit of an application that was replaced, and may be left over from such a writer.
+            // The last writer may have been barred from committing (fenced), which does not apply to the daemon.
             self.is_writer_fenced.store(false, Ordering::SeqCst);
-            self.step_gate(state, Event::WalSwitchBegins { pid }, deferred);
-            let tracker = WriteTracker::journal(&self.storage);
+            // Begin the transaction as an application with a rollback journal would, with the daemon as its writer.
+            self.step_gate(state, Event::WalSwitchBegins { pid: std::process::id() }, deferred);
+            let tracker = WriteTracker::with_changed_pages(&self.storage);
             state.transaction = Some(OpenTransaction::new(self.store.head(), tracker));
             // Write the new header into the overlay, where uncommitted pages wait, and commit it.
             match self.wal_switch.begin(&self.store) {
-                Ok(commit) => {
+                Ok(changes) => {
                     let this = Arc::clone(self);
-                    let answer = OperationReply::Done(Box::new(move |result| {
+                    let reply = OperationReply::Done(Box::new(move |result| {
                         let runtime = this.shared.runtime.clone();
                         runtime.spawn_blocking(move || this.end_wal_switch(result.is_ok()));
                     }));
-                    // `commit` expects the file operation that completes the transaction. The daemon has no journal to end.
-                    let withheld =
-                        Withheld::Journal { end: JournalOperation::NoJournal, commit, answer };
-                    self.commit(state, withheld, deferred);
+                    // A commit needs the file operation that completes it, but the daemon has no journal to end.
+                    let operation = JournalOperation::NoJournal;
+                    self.begin_commit(
+                        state,
+                        Withheld::Journal { operation, changes, reply },
+                        deferred,
+                    );
                 }
                 Err(error) => {
                     tracing::warn!(
@@ -94,6 +99,7 @@ impl Database {
                     );
                     self.store.overlay().discard();
                     state.transaction = None;
+                    // Tell the gate that the uncommitted page is gone, and let programs in again.
                     self.step_gate(state, Event::ChangesRemoved, deferred);
                     self.step_gate(state, Event::WalSwitchEnds, deferred);
                 }

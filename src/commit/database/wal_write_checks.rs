@@ -2,22 +2,24 @@
 //!
 //! The daemon can replicate only what SQLite writes under its write lock. So [`track_wal_write`] takes three steps:
 //!
-//! 1. The write must come from the holder of that lock, or gets `EPERM` ([`wal_writer`]).
+//! 1. The write must come from the holder of that lock, or gets `EPERM` ([`authorise_writer`]).
 //! 2. The holder's transaction must be in a phase that allows writing, or gets `EIO` ([`check_phase`]).
 //! 3. The *capture* ([`litefs_py_logic::capture`]) follows the frames, and reports the *commit point*, the write that
 //!    completes the transaction. A writer whose frames make no sense is *doomed*: it gets `EIO` until it unlocks.
 //!
-//! Normally one lock covers one transaction. But a program *writes alone* if it has the database to itself
-//! (`locking_mode=EXCLUSIVE`). It then keeps the lock, so only its writes show where the next transaction begins.
+//! Normally one lock covers one transaction. But a program with *exclusive use* (`locking_mode=EXCLUSIVE`) keeps the lock,
+//! so only its writes show where the next transaction begins. It may also keep a *private* wal-index in its own memory,
+//! and the daemon then has to update the shared one.
 //!
 //! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock.
 
 use super::error_log::UNKNOWN_PID;
 use super::exclusive_use;
-use super::open_transaction::{OpenTransaction, WriteTracker};
+use super::open_transaction::OpenTransaction;
 use super::state::State;
 use super::storage::{Storage, Wal};
 use super::withheld::CommitStage;
+use super::write_tracker::WriteTracker;
 use crate::file_api::{Errno, Writer};
 use litefs_py_logic::capture::{CaptureError, WalEvent};
 use litefs_py_logic::gate::Phase;
@@ -32,8 +34,8 @@ pub fn track_wal_write(
     offset: u64,
     data: &[u8],
 ) -> Result<WalEvent, Errno> {
-    let writes_alone = state.gate.hold.is_some_and(|hold| state.gate.writes_alone(&hold));
-    let Some(pid) = wal_writer(state, writer) else {
+    let has_exclusive_use = state.has_exclusive_writer();
+    let Some(pid) = authorise_writer(state, writer) else {
         storage.error_log().refusal(
             "write without the write lock",
             UNKNOWN_PID,
@@ -47,6 +49,7 @@ pub fn track_wal_write(
         tracker: WriteTracker::Wal(capture), stage, has_private_index, ..
     }) = &mut state.transaction
     else {
+        // The transaction could not be tracked from its beginning, so it cannot be replicated.
         return Err(Errno(libc::EIO));
     };
     let has_private_index = *has_private_index;
@@ -54,18 +57,18 @@ pub fn track_wal_write(
 
     let files = storage.store().files().map_err(|error| storage.error_log().errno(&error))?;
     let wal = Wal(files.wal());
-    if writes_alone {
+    if has_exclusive_use {
         capture.set_exclusive_writer();
     }
     match capture.on_write(&wal, offset, data) {
-        // This write begins the next transaction under the same lock, so it is checked again with a new capture.
-        Err(CaptureError::SecondTransaction { .. }) if has_committed && writes_alone => {
+        // A write after the commit begins the next transaction, so it is checked again with a new capture.
+        Err(CaptureError::SecondTransaction { .. }) if has_committed && has_exclusive_use => {
             exclusive_use::begin_after_commit(storage, state, JournalMode::Wal)?;
             track_wal_write(storage, state, writer, offset, data)
         }
         Ok(event) if has_private_index && offset < HEADER_SIZE as u64 => {
             // A new header restarts the WAL. The program is about to overwrite frames that the shared wal-index refers
-            // to, so that index is updated first.
+            // to. So that index is first brought up to the last commit.
             let indexed = storage.store().exclusive_use().on_commit(capture.tip());
             indexed.map(|()| event).map_err(|error| storage.error_log().errno(&error))
         }
@@ -92,11 +95,11 @@ pub fn track_wal_write(
 
 /// Fails unless the holder of the write lock may write in this `phase`. Returns whether it has committed a transaction
 /// under the same lock already.
-fn check_phase(phase: Option<Phase>, stage: &CommitStage) -> Result<bool, Errno> {
+fn check_phase(phase: Option<Phase>, commit_stage: &CommitStage) -> Result<bool, Errno> {
     match phase {
         Some(Phase::Writing) => Ok(false),
         // The previous daemon did not answer this write before it restarted, and the kernel sends it again.
-        Some(Phase::Committing) if stage.is_inherited() => Ok(false),
+        Some(Phase::Committing) if commit_stage.was_proposed_before_restart() => Ok(false),
         // `Pending` is a commit that has been written ahead of the Raft log, as with write-behind.
         Some(Phase::Committed { .. } | Phase::Pending) => Ok(true),
         // A writer whose transaction is undecided or has failed gets errors until it releases the lock.
@@ -108,7 +111,7 @@ fn check_phase(phase: Option<Phase>, stage: &CommitStage) -> Result<bool, Errno>
 ///
 /// The kernel reports a lock owner with each write. With POSIX locks, it is the owner of the write lock. With open file
 /// description locks it differs, so the pids are compared, and the owner is then remembered in `write_owner`.
-fn wal_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
+fn authorise_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
     let hold = state.gate.hold.as_ref().filter(|hold| !hold.has_journal())?;
     let transaction = state.transaction.as_mut()?;
     let is_holder = match (hold.application(), writer.owner) {

@@ -26,29 +26,31 @@ use litefs_py_store::Preview;
 pub enum Withheld {
     /// The write to the WAL that completes the commit frame.
     WalWrite { offset: u64, data: Vec<u8>, transaction: WalTransaction, reply: Reply<u32> },
-    /// The end of the rollback journal.
-    Journal { end: JournalOperation, commit: JournalCommit, answer: OperationReply },
+    /// The end of the rollback journal. `changes` lists the pages that the transaction has written.
+    Journal { operation: JournalOperation, changes: JournalCommit, reply: OperationReply },
 }
 
 impl Withheld {
     /// Takes the reply out, so that the caller can answer `EINTR`.
     ///
-    /// A process cannot die while the kernel waits for the answer to its request. If the daemon cannot see whether the
-    /// writer was killed, it interrupts it in any case. A live writer then repeats the operation with a new reply.
+    /// A process cannot die while the kernel waits for the reply to its request. The daemon cannot see the signals of a
+    /// writer outside its PID namespace, so during an outage it interrupts such a writer regularly. A killed writer then
+    /// dies, and a live one repeats the operation with a new reply.
     ///
     /// SQLite repeats a write and a truncation (`seekAndWriteFd` and `robust_ftruncate`, `os_unix.c`). It does not
     /// repeat an unlink, so the result is `None` for that.
-    pub fn take_repeatable_answer(&mut self) -> Option<OperationReply> {
+    pub fn take_repeatable_reply(&mut self) -> Option<OperationReply> {
         match self {
             Self::WalWrite { reply, .. } => {
-                // The length is never used, because the answer is an error.
+                // The length is never used, because the reply is an error.
                 Some(OperationReply::Written(std::mem::replace(reply, no_reply()), 0))
             }
             Self::Journal {
-                end: JournalOperation::Unlink | JournalOperation::NoJournal, ..
+                operation: JournalOperation::Unlink | JournalOperation::NoJournal,
+                ..
             } => None,
-            Self::Journal { answer, .. } => {
-                Some(std::mem::replace(answer, OperationReply::Done(no_reply())))
+            Self::Journal { reply, .. } => {
+                Some(std::mem::replace(reply, OperationReply::Done(no_reply())))
             }
         }
     }
@@ -58,8 +60,8 @@ fn no_reply<T: 'static>() -> Reply<T> {
     Box::new(drop)
 }
 
-/// An operation on the rollback journal. Each kind can end the journal: an unlink in SQLite's journal mode DELETE, a
-/// truncation in TRUNCATE, and a write that zeroes the header in PERSIST.
+/// An operation on the rollback journal. The first three can end the journal: an unlink in SQLite's journal mode DELETE,
+/// a truncation in TRUNCATE, and a write that zeroes the header in PERSIST.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JournalOperation {
     Unlink,
@@ -68,7 +70,7 @@ pub enum JournalOperation {
         offset: u64,
         data: Vec<u8>,
     },
-    /// The daemon changes the database itself, without a journal.
+    /// A placeholder for the daemon's own transaction, which has no journal to end.
     NoJournal,
 }
 
@@ -96,7 +98,7 @@ pub enum OperationReply {
 
 impl OperationReply {
     /// Sends the reply.
-    pub fn give(self, result: Result<(), Errno>) {
+    pub fn send(self, result: Result<(), Errno>) {
         match self {
             OperationReply::Done(reply) => reply(result),
             OperationReply::Written(reply, len) => reply(result.map(|()| len)),
@@ -111,12 +113,12 @@ pub enum CommitStage {
     /// The commit point has not come yet.
     #[default]
     Writing,
-    /// With write-behind or group commit, earlier commits are in the WAL without a verdict, as its *tail*. This COMMIT
-    /// waits for that verdict first.
+    /// The WAL has a *tail*: earlier commits that were allowed to be written before their verdict. This COMMIT waits until
+    /// the log has decided them.
     BehindTail(Withheld),
     /// A task encodes a large transaction into a file, and owns the withheld operation meanwhile.
     Building,
-    /// The transaction waits for its verdict. `preview` has the position and the page checksums that it leads to.
+    /// The transaction waits for its verdict. `preview` has the transaction number and the checksums that it leads to.
     Proposed { withheld: Withheld, preview: Preview },
     /// The previous daemon has proposed the transaction. Neither its verdict nor the kernel's repeated request has
     /// come.
@@ -130,8 +132,8 @@ pub enum CommitStage {
 }
 
 impl CommitStage {
-    /// Whether the previous daemon has proposed the transaction.
-    pub fn is_inherited(&self) -> bool {
+    /// Whether the stage is one of the three of a COMMIT that the previous daemon has proposed.
+    pub fn was_proposed_before_restart(&self) -> bool {
         matches!(self, Self::Inherited | Self::Resent(_) | Self::Decided(_))
     }
 

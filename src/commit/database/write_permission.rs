@@ -22,14 +22,14 @@ impl Shared {
     }
 
     /// Sets the function behind [`Self::has_lost_lock`]. Call it once, before anything is served.
-    pub(crate) fn set_lost_lock_check(&self, lost_locks: LostLockCheck) {
-        let _ = self.lost_locks.set(lost_locks);
+    pub(crate) fn set_lost_lock_check(&self, lost_lock_check: LostLockCheck) {
+        let _ = self.lost_lock_check.set(lost_lock_check);
     }
 
     /// Whether the process has lost a lock on an ordinary file. It must not commit then, because the next holder of
     /// that lock may do the same work.
     pub(crate) fn has_lost_lock(&self, pid: u32) -> bool {
-        self.lost_locks.get().is_some_and(|has_lost_lock| has_lost_lock(pid))
+        self.lost_lock_check.get().is_some_and(|has_lost_lock| has_lost_lock(pid))
     }
 
     /// Whether the mount is read-only, or the database belongs to an application that another node runs.

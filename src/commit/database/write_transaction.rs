@@ -10,9 +10,10 @@ use std::sync::atomic::Ordering;
 use super::checkpointer::Checkpointer;
 use super::deferred::Deferred;
 use super::lifecycle::Database;
-use super::open_transaction::{OpenTransaction, WriteTracker};
+use super::open_transaction::OpenTransaction;
 use super::state::State;
 use super::storage::Storage;
+use super::write_tracker::WriteTracker;
 use crate::counters::count;
 use crate::stop::stop_to_recover;
 use litefs_py_base::ports::LockFile;
@@ -30,21 +31,24 @@ impl Database {
     ) {
         let Some((request, reply)) = state.requests.take(id) else { return };
         // The daemon may have begun to restart while the request waited for the cluster's lock. A transaction with a
-        // rollback journal must not begin then. Its request stays unanswered, and the kernel sends it to the next
-        // daemon.
+        // rollback journal must not begin then, because its pages would be lost with this daemon's memory.
+        // `is_for_next_daemon` tests both. The request stays unanswered, and the kernel sends it to the next daemon.
         if self.shared.admission.is_for_next_daemon(request) {
             self.step_gate(state, Event::WriteFailed(request), deferred);
             return self.shared.admission.leave_unanswered(reply);
         }
         // A fenced handle belongs to an earlier run of its application, and must not commit.
         self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
+        // A program in exclusive locking mode locks the database file even in WAL mode. The hold has the file that stands
+        // for its journal mode.
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
+        let is_wal_mode = file == LockFile::Shm;
         // With `locking_mode=EXCLUSIVE`, a program may keep the wal-index in its own memory.
         let has_private_index = state.gate.locks().has_own_index(request.owner);
         let has_group = self.has_group_commit();
         let begin = || {
             let transaction = OpenTransaction::begin(&self.storage, file, has_private_index)?;
-            if file == LockFile::Shm {
+            if is_wal_mode {
                 // This sets the flags in the wal-index that tell the writer whether a group commit is pending.
                 let flagged = self.store.wal().begin_writer(has_group);
                 flagged.map_err(|error| self.storage.error_log().errno(&error))?;
@@ -55,6 +59,7 @@ impl Database {
             Ok(transaction) => {
                 state.transaction = Some(transaction);
                 count(&self.shared.counters.locks_granted);
+                // The program may be allowed to keep the lock for its next transactions.
                 self.allow_caching_write_lock(state);
                 deferred.answer(reply, Ok(()));
             }
@@ -68,7 +73,7 @@ impl Database {
 
     /// Drops the changed pages and ends the transaction of a writer with a rollback journal that was killed, was
     /// refused, or did not finish its rollback.
-    pub(super) fn abort_transaction(self: &Arc<Self>) {
+    pub(super) fn remove_changes(self: &Arc<Self>) {
         self.storage.drop_uncommitted();
         self.with_state(|state, deferred| {
             state.transaction = None;
@@ -76,11 +81,12 @@ impl Database {
         });
     }
 
-    /// Drops the changed pages of a writer with a rollback journal that has unlocked or died before the Raft log decided
+    /// Hides the changed pages of a writer with a rollback journal that has unlocked or died before the Raft log decided
     /// its COMMIT, so that readers can go on. The transaction stays open, so writers still wait for that decision.
     /// If the transaction is committed after all, it is applied from the log.
-    pub(super) fn drop_undecided_pages(self: &Arc<Self>) {
-        if self.monitor.lock().gate.has_hidden_changes() {
+    pub(super) fn hide_changes(self: &Arc<Self>) {
+        let is_still_undecided_or_doomed = self.state.lock().gate.has_hidden_changes();
+        if is_still_undecided_or_doomed {
             self.storage.drop_uncommitted();
             self.step(Event::ChangesHidden);
         }
@@ -91,6 +97,8 @@ impl Database {
 ///
 /// In WAL mode, it also *publishes* the commit, that is, enters it into the wal-index, unless the writer has done that.
 /// A writer may have been killed first. Its commit would then stay invisible, and the next writer would overwrite it.
+///
+/// It stops the process if publishing fails, or if the writer has published a commit that the log does not have.
 pub fn end_transaction(
     storage: &Storage,
     checkpointer: &Checkpointer,
@@ -119,7 +127,7 @@ pub fn end_transaction(
     }
     let is_checkpoint_due = checkpointer.is_due(storage);
     // This sets a read mark for the new end of the WAL, which saves the next reader two lock requests.
-    state.lock_caches.offer_read_mark(storage, state.gate.locks(), None);
+    state.lock_caches.preset_read_mark_at_wal_end(storage, state.gate.locks());
     is_checkpoint_due
 }
 
