@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use crate::add::{check_command, check_ports, launch, settings_here};
 use crate::backup::BackedUpDirectory;
-use crate::cluster::{AppContext, block_on};
+use crate::context::{AppContext, block_on};
 use crate::definition::{CloneOptions, ClonePair, Cloning, Definition, copy_all};
 use crate::error::Error;
 use crate::start::Placement;
@@ -76,7 +76,7 @@ impl Source {
                 let [from, to] =
                     [directory, clone_directory].map(|path| original.config.mount.path.join(path));
                 let copied = copy_all(original.app_name, &from, &to, &original.copy_progress());
-                original.observer.progress(""); // Clears the progress line, also before an error is reported.
+                original.observer.clear_progress(); // Clears the progress line, also before an error is reported.
                 copied?;
                 // `grants` counts how often the cluster has let a machine start the application.
                 if original.application()?.is_none_or(|now| now.grants != status_at_plan.grants) {

@@ -7,17 +7,17 @@
 //! [`Deployment::offer`] first announces the new definition, so that the machines fetch its images while the old one
 //! still runs. Then there are two [strategies](Strategy):
 //!
-//! - **Stop.** [`Deployment::save_data`] saves most of the data. [`Deployment::switch`] stops the application, saves the
+//! - **Stop.** [`Deployment::begin_saving_data`] saves most of the data. [`Deployment::switch`] stops the application, saves the
 //!   rest, and starts the new release, while clients wait for its first health check. If that fails, the release is
 //!   *taken back*: the earlier definition and the saved data return.
 //! - **Roll.** An application that runs on every machine keeps serving. [`Deployment::roll`] only makes a restore
 //!   point, and tells the cluster to begin. The leader then replaces the application's *instance* on one machine after
 //!   the other, whatever becomes of this process. If the release fails, it is taken back without the data.
 
-use crate::cluster::AppContext;
+use crate::context::AppContext;
 use crate::definition::Definition;
 use crate::error::Error;
-use crate::local_copy::{PlainCopy, VerifiedCopy, has_room_to_undo};
+use crate::local_copy::{PlainCopy, VerifiedCopy, has_room_for_copy};
 use crate::operation::{Operation, StartOutcome};
 use crate::start::{advice_on_failed_release, await_start};
 use crate::{backup, revert, settings};
@@ -52,7 +52,7 @@ enum Saving {
 
 /// An update or a rollback that is under way.
 pub struct Deployment<'a> {
-    cluster: &'a AppContext<'a>,
+    context: &'a AppContext<'a>,
     kind: ReleaseKind,
     operation: Operation<'a>,
     /// The definition that is being replaced.
@@ -66,14 +66,14 @@ pub struct Deployment<'a> {
 }
 
 /// Fails unless there is a backup, or else room for a local copy of the application's data.
-pub fn check_can_save(cluster: &AppContext<'_>, settings: &Settings) -> Result<(), Error> {
-    let copies = cluster.installation().undo_directory();
-    if cluster.has_backup() || has_room_to_undo(&settings.data(), &copies) {
+pub fn check_can_save(context: &AppContext<'_>, settings: &Settings) -> Result<(), Error> {
+    let copies = context.installation().undo_directory();
+    if context.has_backup() || has_room_for_copy(&settings.data(), &copies) {
         return Ok(());
     }
     Err(Error::Config(format!(
         "the data of {} cannot be saved first, so nothing was stopped; set backup.targets, or make room for a copy in {}",
-        cluster.app_name,
+        context.app_name,
         copies.display()
     )))
 }
@@ -82,20 +82,20 @@ impl<'a> Deployment<'a> {
     /// Begins the operation. `approval` is the cluster's record of the definition that runs, and `present` is that
     /// definition.
     pub fn begin(
-        cluster: &'a AppContext<'a>,
+        context: &'a AppContext<'a>,
         kind: ReleaseKind,
         approval: &Approval,
         present: &'a Definition,
     ) -> Result<Self, Error> {
-        let settings = settings::from_definition(cluster, present)?;
-        let feature = format!("the {} of {}", kind.as_str(), cluster.app_name);
-        cluster.status()?.cluster_version.require(ClusterVersion::V6, &feature)?;
+        let settings = settings::from_definition(context, present)?;
+        let feature = format!("the {} of {}", kind.as_str(), context.app_name);
+        context.status()?.cluster_version.require(ClusterVersion::V6, &feature)?;
         // This enables the systemd service that runs the cluster's applications on this machine.
-        cluster.enable_service()?;
+        context.enable_service()?;
         let operation =
-            Operation::begin(cluster, kind, Some(approval.revision), &present.software())?;
+            Operation::begin(context, kind, Some(approval.revision), &present.software())?;
         Ok(Self {
-            cluster,
+            context,
             kind,
             operation,
             present,
@@ -108,20 +108,20 @@ impl<'a> Deployment<'a> {
     /// Removes from the history the releases whose data have expired from the backup. Then removes the stored
     /// definitions that no release uses, except the one with the id `offered`, which is about to be deployed.
     pub fn prune_history(&self, offered: &str) -> Result<(), Error> {
-        let cluster = self.cluster;
-        let reach_ms = i64::try_from(cluster.config.backup.oldest_restorable_age().as_millis())
+        let context = self.context;
+        let reach_ms = i64::try_from(context.config.backup.oldest_restorable_age().as_millis())
             .unwrap_or(i64::MAX);
-        let old_history = cluster.history()?;
+        let old_history = context.history()?;
         let kept_from = oldest_kept(&old_history, signed_unix_ms().saturating_sub(reach_ms));
         let history = self.operation.act(Action::Expire { kept_from })?;
-        revert::forget_expired(cluster, &old_history, &history);
+        revert::forget_expired(context, &old_history, &history);
         let ids = history.releases.iter().filter_map(|release| release.definition.as_deref());
-        Ok(cluster.definition_store().keep_only(&ids.chain([offered]).collect::<Vec<_>>())?)
+        Ok(context.definition_store().keep_only(&ids.chain([offered]).collect::<Vec<_>>())?)
     }
 
     /// Offers a stored definition, and waits until this machine and those that run an instance have fetched its images.
     pub fn offer(&mut self, id: &str, definition: &Definition) -> Result<(), Error> {
-        let cluster = self.cluster;
+        let context = self.context;
         self.operation.offer(id, definition)?;
         self.is_code_replaced =
             self.present.why_code_is_replaced(definition, &self.settings.data()).is_some();
@@ -130,12 +130,12 @@ impl<'a> Deployment<'a> {
             return Ok(());
         }
         let fetch =
-            || cluster.installation().fetch_images_of(definition, &cluster.definition_store());
-        cluster.with_step("fetching the images", fetch)?;
-        cluster.await_images()
+            || context.installation().fetch_images_of(definition, &context.definition_store());
+        context.with_step("fetching the images", fetch)?;
+        context.await_images()
     }
 
-    /// Replaces one instance after the other, in place of [`Self::save_data`] and [`Self::switch`].
+    /// Replaces one instance after the other, in place of [`Self::begin_saving_data`] and [`Self::switch`].
     pub fn roll(self) -> Result<Deployed, Error> {
         let directory = &self.settings.options.directory;
         roll_out(&self.operation, self.kind, directory, self.is_code_replaced)?;
@@ -143,15 +143,15 @@ impl<'a> Deployment<'a> {
     }
 
     /// Saves most of the data while the application still runs: in the backup, or else in a copy.
-    pub fn save_data(&mut self) -> Result<(), Error> {
-        let cluster = self.cluster;
+    pub fn begin_saving_data(&mut self) -> Result<(), Error> {
+        let context = self.context;
         let directory = &self.settings.options.directory;
-        check_can_save(cluster, &self.settings)?;
-        if cluster.has_backup() {
-            cluster.node.back_up_moment(directory.as_ref())?;
+        check_can_save(context, &self.settings)?;
+        if context.has_backup() {
+            context.node.back_up_moment(directory.as_ref())?;
             self.saving = Saving::Backup;
         } else if self.settings.data().exists() {
-            let copy = VerifiedCopy::begin(cluster, directory, self.operation.release)?;
+            let copy = VerifiedCopy::begin(context, directory, self.operation.release)?;
             self.saving = Saving::Copy(Box::new(copy));
         }
         Ok(())
@@ -160,14 +160,13 @@ impl<'a> Deployment<'a> {
     /// Completes the saving once the application has stopped, and records the saved state in the log.
     fn save_rest(&mut self) -> Result<(), Error> {
         let directory = &self.settings.options.directory;
-        // `before` says where the data are kept, and `state` has their checksums.
-        let (before, mut state) = match &mut self.saving {
+        let (saved_in, mut state) = match &mut self.saving {
             Saving::Skipped => return Ok(()),
-            Saving::Backup => backup::save(self.cluster, directory)?,
-            Saving::Copy(copy) => copy.complete(self.cluster, directory)?,
+            Saving::Backup => backup::save(self.context, directory)?,
+            Saving::Copy(copy) => copy.complete(self.context, directory)?,
         };
         state.is_code_replaced = self.is_code_replaced;
-        self.operation.act(Action::SaveState { before, state }).map(drop)
+        self.operation.act(Action::SaveState { before: saved_in, state }).map(drop)
     }
 
     /// Stops the application, completes the saving, and runs `change` under the operation's lease.
@@ -186,43 +185,59 @@ impl<'a> Deployment<'a> {
         mut self,
         change: impl FnOnce(&Operation<'_>) -> Result<(), Error>,
     ) -> Result<Deployed, Error> {
-        let cluster = self.cluster;
-        let (name, kind) = (cluster.app_name, self.kind.as_str());
-        cluster.observer.print_line(&format!(
+        let context = self.context;
+        let (name, kind) = (context.app_name, self.kind.as_str());
+        context.observer.print_line(&format!(
             "stopping {name}; if this is interrupted, the cluster finishes the {kind} or takes it back"
         ));
-        // Only a copy that this deployment has made is removed. A rollback may be about to use that of an earlier
-        // release.
-        let has_own_copy = matches!(self.saving, Saving::Copy(_));
-        let remove_copies = || PlainCopy::remove(&cluster.installation().undo_directory());
         // `Action::Try` puts the new release into effect, and starts it.
         let switched = self.stop_and_change(change).and_then(|()| self.operation.act(Action::Try));
-        cluster.observer.progress("");
+        context.observer.clear_progress();
         if let Err(error) = switched {
-            self.operation.take_back(Action::Fail { why: one_line(&error.to_string()) });
+            self.operation.abort_with(Action::Fail { why: one_line(&error.to_string()) });
             // If the operation has not ended, the data still have to be restored from the copy.
-            if has_own_copy && cluster.history().is_ok_and(|history| history.operation.is_none()) {
-                remove_copies();
+            if self.has_own_copy()
+                && context.history().is_ok_and(|history| history.operation.is_none())
+            {
+                self.remove_local_copy();
             }
             return Err(error);
         }
-        let release = self.operation.release;
-        let start = await_start(cluster, &self.operation, None)?;
-        // In these two cases, the data have been restored from the copy. After other outcomes, a rollback may still
-        // need it.
-        if has_own_copy
-            && matches!(start, StartOutcome::TakenBack { .. } | StartOutcome::Halted { .. })
-        {
-            remove_copies();
+        let original_to_compare = None;
+        let start = await_start(context, &self.operation, original_to_compare)?;
+        // Unless the data have been restored from the copy, a rollback may still need it.
+        let are_data_restored =
+            matches!(start, StartOutcome::TakenBack { .. } | StartOutcome::Halted { .. });
+        if self.has_own_copy() && are_data_restored {
+            self.remove_local_copy();
         }
+        self.result_of(start)
+    }
+
+    /// Whether this deployment has saved the data in a local copy. Only then may it remove the copy, because a rollback
+    /// may be about to use that of an earlier release.
+    fn has_own_copy(&self) -> bool {
+        matches!(self.saving, Saving::Copy(_))
+    }
+
+    /// Removes the files of the local copy, together with their checksums.
+    fn remove_local_copy(&self) {
+        PlainCopy::remove(&self.context.installation().undo_directory());
+    }
+
+    /// Turns the outcome of the new release's start into the command's result.
+    fn result_of(&self, start: StartOutcome) -> Result<Deployed, Error> {
+        let context = self.context;
+        let (name, kind, release) = (context.app_name, self.kind.as_str(), self.operation.release);
         match start {
             StartOutcome::Passed => Ok(Deployed::Passed { release }),
             // The application was stopped before, and stays so. The wait makes sure that it can be started on this
             // machine.
-            StartOutcome::Untested => cluster.await_guard().map(|()| Deployed::Stopped),
+            StartOutcome::Untested => context.await_guard().map(|()| Deployed::Stopped),
+            // It stays in effect, because clients may have written to it.
             StartOutcome::Failed { why } => Err(Error::ReleaseFailed(format!(
                 "{name} is not running: {why}\n{}",
-                advice_on_failed_release(cluster, release)
+                advice_on_failed_release(context, release)
             ))),
             // The data are back, but the earlier code was overwritten, so nothing was started.
             StartOutcome::Halted { why, advice } => Err(Error::ReleaseFailed(format!(
@@ -247,7 +262,7 @@ pub enum Strategy {
 impl Strategy {
     /// The strategy for a release that leaves the data as they are.
     pub fn between(
-        cluster: &AppContext<'_>,
+        context: &AppContext<'_>,
         present: &Definition,
         next: &Definition,
     ) -> Result<Self, Error> {
@@ -255,7 +270,7 @@ impl Strategy {
             return Ok(Self::Stop(None));
         }
         let is_running =
-            cluster.application()?.is_some_and(|it| it.state == ApplicationState::Running);
+            context.application()?.is_some_and(|it| it.state == ApplicationState::Running);
         match present.obstacle_to_rolling(next) {
             Some(why) => Ok(Self::Stop(Some(why))),
             None if is_running => Ok(Self::Roll),
@@ -264,14 +279,14 @@ impl Strategy {
     }
 
     /// The lines of a plan that say why the release does not roll, or how it does.
-    pub fn describe(self, cluster: &AppContext<'_>, is_code_replaced: bool) -> String {
-        let name = cluster.app_name;
+    pub fn describe(self, context: &AppContext<'_>, is_code_replaced: bool) -> String {
+        let name = context.app_name;
         let after_failure = if is_code_replaced {
             "you have to bring the earlier code back, because it was replaced at the same path"
         } else {
             "the present one comes back on every machine"
         };
-        let data = if cluster.has_backup() {
+        let data = if context.has_backup() {
             "A restore point keeps the data from before."
         } else {
             "There is no backup, so no rollback can bring back the data from before."
@@ -297,15 +312,14 @@ fn roll_out(
     directory: &str,
     is_code_replaced: bool,
 ) -> Result<(), Error> {
-    let cluster = operation.cluster;
-    let AppContext { observer, app_name: name, .. } = cluster;
+    let context = operation.context;
+    let AppContext { observer, app_name: name, .. } = context;
     let mut saved = None;
-    if cluster.has_backup() {
+    if context.has_backup() {
         let point = revert::point_before(name, operation.release)?;
-        saved =
-            Some(cluster.with_step("making a restore point", || {
-                backup::save_as(cluster, directory, &point)
-            })?);
+        saved = Some(context.with_step("making a restore point", || {
+            backup::save_while_running(context, directory, &point)
+        })?);
         observer
             .print_line(&format!("the restore point {} has the data from before", point.as_str()));
     }
@@ -317,14 +331,14 @@ fn roll_out(
     // While the leader does the work, print each machine once as it starts the new release. The callback returns
     // `None`, because this process never declares the release failed.
     let mut announced = Vec::new();
-    let start = operation.follow(&mut |_| {
-        let instances = cluster.application()?.and_then(|it| it.instances).unwrap_or_default();
+    let start = operation.await_outcome_checking(&mut |_| {
+        let instances = context.application()?.and_then(|it| it.instances).unwrap_or_default();
         for (node, instance) in instances {
             if !instance.is_outdated
                 && instance.state == ApplicationState::Starting
                 && !announced.contains(&node)
             {
-                observer.progress("");
+                observer.clear_progress();
                 observer.print_line(&format!("starting on {node}"));
                 announced.push(node);
             }

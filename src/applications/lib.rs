@@ -20,7 +20,7 @@
 pub mod add;
 mod backup;
 pub mod clone;
-mod cluster;
+mod context;
 pub mod definition;
 mod deployment;
 mod dev_machine;
@@ -42,7 +42,7 @@ pub mod stored;
 mod test_history;
 pub mod update;
 
-pub use cluster::{AppContext, Node, ProgressObserver, STOP_TIMEOUT, warnings};
+pub use context::{AppContext, Node, ProgressObserver, STOP_TIMEOUT, warnings};
 pub use deployment::Deployed;
 pub use dev_machine::DevMachine;
 pub use error::Error;

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::AppContext;
+use crate::context::AppContext;
 use crate::definition::{Adoption, Definition, HostResources, Store};
 use crate::error::Error;
 use litefs_py_base::applications::ApplicationState;
@@ -16,16 +16,16 @@ use litefs_py_base::applications::ApplicationState;
 pub type Ties = BTreeMap<String, String>;
 
 /// The definitions with which the other applications run. One that cannot be read is left out, with a warning.
-fn others(cluster: &AppContext<'_>) -> Result<BTreeMap<String, Definition>, Error> {
+fn others(context: &AppContext<'_>) -> Result<BTreeMap<String, Definition>, Error> {
     let mut all = BTreeMap::new();
     for (name, approval) in
-        cluster.approvals()?.into_iter().filter(|(name, _)| name != cluster.app_name)
+        context.approvals()?.into_iter().filter(|(name, _)| name != context.app_name)
     {
-        let store = Store::new(&cluster.config.mount.path, &name);
+        let store = Store::new(&context.config.mount.path, &name);
         match approval.definition.map(|id| store.read(&id)) {
             Some(Ok(definition)) => _ = all.insert(name, definition),
             Some(Err(error)) => {
-                cluster
+                context
                     .observer
                     .print_line(&format!("warning: {name} may collide with it: {error}"));
             }
@@ -52,34 +52,35 @@ fn starts_after(all: &BTreeMap<String, Definition>, name: &str, first: &str) -> 
 ///
 /// `adoption` has the ports, paths and networks that were found by inspecting the application on this machine.
 /// `replaced` is the definition that an update replaces.
-pub fn check_and_tie(
-    cluster: &AppContext<'_>,
+pub fn check_conflicts_and_find_ties(
+    context: &AppContext<'_>,
     adoption: &Adoption,
     definition: &mut Definition,
     replaced: Option<&Definition>,
 ) -> Result<Ties, Error> {
-    let others = others(cluster)?;
+    let others = others(context)?;
     let resources = adoption.host_resources(definition);
-    let mut ties = check_resources(cluster, definition, &resources, replaced, &others)?;
-    check_no_dependents(cluster, definition, &others)?;
+    let mut ties = check_resources(context, definition, &resources, replaced, &others)?;
+    check_no_dependents(context, definition, &others)?;
     // Only the ties from networks are stored with the results of the inspection. Those from `--with` are options.
     if let Some(observed) = &mut definition.observed {
         observed.ties = ties.keys().cloned().collect();
     }
-    check_with_options(cluster, definition, replaced, &others)?;
+    check_with_options(context, definition, replaced, &others)?;
+    // The reason is shown to the user beside the other application, which starts before this one.
     ties.extend(
         definition.options.with.iter().map(|other| (other.clone(), "it starts first".to_owned())),
     );
     Ok(ties)
 }
 
-fn refuse<T>(cluster: &AppContext<'_>, why: &str) -> Result<T, Error> {
-    Err(Error::Usage(format!("cannot run {}: {why}", cluster.app_name)))
+fn refuse<T>(context: &AppContext<'_>, why: &str) -> Result<T, Error> {
+    Err(Error::Usage(format!("cannot run {}: {why}", context.app_name)))
 }
 
 /// Fails if another application has one of the `resources`. Returns the ties to those that share a network with it.
 fn check_resources(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     definition: &Definition,
     resources: &HostResources,
     replaced: Option<&Definition>,
@@ -91,7 +92,7 @@ fn check_resources(
     for (other, other_definition) in others {
         let other_resources = other_definition.host_resources();
         if let Some(claim) = resources.collision(&other_resources, &already_held) {
-            return refuse(cluster, &format!("{other} has {claim}"));
+            return refuse(context, &format!("{other} has {claim}"));
         }
         if let Some(network) = resources.shared_network(&other_resources)
             && !definition.options.apart
@@ -105,7 +106,7 @@ fn check_resources(
                 (true, true) => {}
                 _ => {
                     return refuse(
-                        cluster,
+                        context,
                         &format!(
                             "it shares the network {network} with {other}, but only one of them runs on every machine; let them reach each other through --listen, and give --apart"
                         ),
@@ -119,48 +120,49 @@ fn check_resources(
 
 /// Fails if the application is to run on every machine, although another one has `--with` it.
 fn check_no_dependents(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     definition: &Definition,
     others: &BTreeMap<String, Definition>,
 ) -> Result<(), Error> {
-    let name = cluster.app_name;
+    let name = context.app_name;
     let is_tied_to_this = |(_, other): &(&String, &Definition)| {
         other.options.with.iter().any(|partner| partner == name)
     };
     if let Some((other, _)) = others.iter().find(is_tied_to_this)
         && definition.options.every_machine
     {
-        return refuse(cluster, &format!("{other} has --with {name}; remove that first"));
+        return refuse(context, &format!("{other} has --with {name}; remove that first"));
     }
     Ok(())
 }
 
 /// Fails if a `--with` names an application that is unknown, runs on every machine, or starts after this one.
 fn check_with_options(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     definition: &Definition,
     replaced: Option<&Definition>,
     others: &BTreeMap<String, Definition>,
 ) -> Result<(), Error> {
-    let known = cluster.status()?.applications;
+    let known = context.status()?.applications;
     for other in &definition.options.with {
         let status = known.iter().find(|it| it.name == *other);
+        // Only such an application has a list of instances.
         let runs_on_every_machine = status.is_some_and(|it| it.instances.is_some());
         // An option that the application has already may name one that has been removed since.
         let is_new_option = replaced.is_none_or(|it| !it.options.with.contains(other));
         if is_new_option && status.is_none() {
             return refuse(
-                cluster,
+                context,
                 &format!("there is no application {other:?} for --with; add that first"),
             );
         } else if runs_on_every_machine {
             return refuse(
-                cluster,
+                context,
                 &format!("{other} runs on every machine, so it needs no --with"),
             );
-        } else if starts_after(others, other, cluster.app_name) {
+        } else if starts_after(others, other, context.app_name) {
             return refuse(
-                cluster,
+                context,
                 &format!("{other} starts after it, so it cannot start after {other}"),
             );
         }
@@ -169,13 +171,13 @@ fn check_with_options(
 }
 
 /// Fails if a complete definition, such as that of a clone, collides with another application.
-pub fn check_collisions(cluster: &AppContext<'_>, definition: &Definition) -> Result<(), Error> {
+pub fn check_collisions(context: &AppContext<'_>, definition: &Definition) -> Result<(), Error> {
     let resources = definition.host_resources();
     let already_held = HostResources::default();
-    for (other, other_definition) in others(cluster)? {
+    for (other, other_definition) in others(context)? {
         if let Some(claim) = resources.collision(&other_definition.host_resources(), &already_held)
         {
-            return refuse(cluster, &format!("{other} has {claim}"));
+            return refuse(context, &format!("{other} has {claim}"));
         }
     }
     Ok(())
@@ -183,16 +185,16 @@ pub fn check_collisions(cluster: &AppContext<'_>, definition: &Definition) -> Re
 
 /// Moves the tied applications that run elsewhere to this machine. A new application starts where its data are, so they
 /// have to come here.
-pub fn move_tied_here(cluster: &AppContext<'_>, ties: &Ties) -> Result<(), Error> {
-    let here = &cluster.config.node.name;
+pub fn move_tied_here(context: &AppContext<'_>, ties: &Ties) -> Result<(), Error> {
+    let here = &context.config.node.name;
     for name in ties.keys() {
-        let partner = cluster.status()?.applications.into_iter().find(|it| it.name == *name);
+        let partner = context.status()?.applications.into_iter().find(|it| it.name == *name);
         if partner.is_some_and(|it| {
             it.state != ApplicationState::Stopped
                 && it.node.as_ref().is_some_and(|node| node != here)
         }) {
-            cluster.observer.print_line(&format!("moving {name} to this machine"));
-            cluster.move_here(name)?;
+            context.observer.print_line(&format!("moving {name} to this machine"));
+            context.move_here(name)?;
         }
     }
     Ok(())

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use crate::cluster::AppContext;
+use crate::context::AppContext;
 use crate::definition::{Adoption, Definition, InitialContent, ProjectBundle, SERVICE};
 use crate::neighbours::Ties;
 use litefs_py_base::report::size;
@@ -47,7 +47,7 @@ fn describe_workload(adoption: &Adoption) -> Vec<String> {
 
 /// The main part of the plan of an addition or an update. `ties` are the applications that have to run on the same
 /// machine.
-pub fn describe_adoption(cluster: &AppContext<'_>, adoption: &Adoption, ties: &Ties) -> String {
+pub fn describe_adoption(context: &AppContext<'_>, adoption: &Adoption, ties: &Ties) -> String {
     let data = adoption.settings().data();
     let places = adoption.places.iter().map(|(place, content)| match content {
         InitialContent::Copy(extent) => {
@@ -85,7 +85,7 @@ pub fn describe_adoption(cluster: &AppContext<'_>, adoption: &Adoption, ties: &T
         section("Images", images),
         section("Each machine needs", needs),
         section("Moves together with", ties.iter().map(|(name, why)| format!("{name} ({why})"))),
-        section("Notes", notes(cluster, adoption)),
+        section("Notes", notes(context, adoption)),
         describe_write_behind(adoption.settings()).to_owned(),
         // A plain application is a command without directories of its own, so there is nothing to copy.
         if adoption.is_plain() {
@@ -98,7 +98,7 @@ pub fn describe_adoption(cluster: &AppContext<'_>, adoption: &Adoption, ties: &T
 }
 
 /// The remarks at the end of the plan: those from the inspection, and those that follow from the kind of application.
-fn notes(cluster: &AppContext<'_>, adoption: &Adoption) -> Vec<String> {
+fn notes(context: &AppContext<'_>, adoption: &Adoption) -> Vec<String> {
     let mut notes: Vec<_> = adoption.notes().cloned().collect();
     notes.extend(
         adoption.dropped.iter().map(|path| format!("{} will no longer be used", path.display())),
@@ -110,7 +110,7 @@ fn notes(cluster: &AppContext<'_>, adoption: &Adoption) -> Vec<String> {
     }
     if let Workload::Command(words) = &adoption.settings().workload {
         // A `litefs-py dev` cluster runs as the user who has started it.
-        let default_user = if cluster.dev.is_some() { "you" } else { "root" };
+        let default_user = if context.dev.is_some() { "you" } else { "root" };
         let user = adoption.settings().user.as_deref().unwrap_or(default_user);
         notes.push(format!(
             "the command runs as {user} in /, and finds {} in LITEFS_PY_APP_DATA",
@@ -128,7 +128,7 @@ fn notes(cluster: &AppContext<'_>, adoption: &Adoption) -> Vec<String> {
     if adoption.is_confined() {
         notes.push("it can write only to the mount, to what is listed here, and to the directories for temporary files, logs, caches and outgoing mail".to_owned());
     }
-    if !cluster.is_service_active() {
+    if !context.is_service_active() {
         notes.push(format!("{SERVICE} will be enabled on this machine"));
     }
     notes

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::cluster::{AppContext, block_on};
+use crate::context::{AppContext, block_on};
 use crate::definition::{Definition, Handback, SERVICE};
 use crate::error::Error;
 use crate::settings;
@@ -18,7 +18,7 @@ use litefs_py_guard::{ASIDE_SUFFIX, normalize};
 
 /// The plan of a removal. Making it changes nothing.
 pub struct Removal<'a> {
-    cluster: &'a AppContext<'a>,
+    context: &'a AppContext<'a>,
     /// The plan as text for the user. It is `None` when an interrupted removal is repeated.
     pub text: Option<String>,
     /// The approval to withdraw, or `None` if an interrupted removal has done that.
@@ -31,48 +31,48 @@ impl<'a> Removal<'a> {
     /// Plans the removal. With `copy_to`, the application will first be copied there, so that it runs without the
     /// cluster. `config_file` is the node's configuration file.
     pub fn plan(
-        cluster: &'a AppContext<'a>,
+        context: &'a AppContext<'a>,
         copy_to: Option<&Path>,
         config_file: &Path,
     ) -> Result<Self, Error> {
-        let name = cluster.app_name;
+        let name = context.app_name;
         // An interrupted removal has withdrawn the approval, but has left the stored definitions.
-        let is_withdrawn = cluster.approval()?.is_some_and(|it| it.definition.is_none());
-        if is_withdrawn && cluster.definition_store().newest().is_some() {
+        let is_withdrawn = context.approval()?.is_some_and(|it| it.definition.is_none());
+        if is_withdrawn && context.definition_store().newest().is_some() {
             if copy_to.is_some() {
                 let why = format!(
                     "the removal of {name} has begun, so nothing can be copied now; repeat it without --copy-to, which leaves its directory on the mount"
                 );
                 return Err(Error::Unavailable(why));
             }
-            return Ok(Self { cluster, text: None, approval: None, handback: None });
+            return Ok(Self { context, text: None, approval: None, handback: None });
         }
-        let (approval, id) = cluster.approved_definition_id()?;
+        let (approval, id) = context.approved_definition_id()?;
         let handback = match copy_to {
-            Some(directory) => Some(plan_handback(cluster, &approval, directory, config_file)?),
+            Some(directory) => Some(plan_handback(context, &approval, directory, config_file)?),
             None => None,
         };
         let copy = copy_to.zip(handback.as_ref().map(|(planned, _)| planned));
-        let text = Some(describe(cluster, &id, copy));
-        Ok(Self { cluster, text, approval: Some(approval), handback })
+        let text = Some(describe(context, &id, copy));
+        Ok(Self { context, text, approval: Some(approval), handback })
     }
 
     /// Stops the application, and copies it out if that was requested. Returns the command that starts the copy, if any.
     pub fn stop_and_copy(&self) -> Result<Option<String>, Error> {
-        let cluster = self.cluster;
-        let name = cluster.app_name;
-        if self.approval.is_some() && cluster.application()?.is_some() {
-            cluster.observer.print_line(&format!(
+        let context = self.context;
+        let name = context.app_name;
+        if self.approval.is_some() && context.application()?.is_some() {
+            context.observer.print_line(&format!(
                 "stopping {name}; if this is interrupted, repeat the command"
             ));
-            cluster.stop_application()?;
+            context.stop_application()?;
         }
         let Some((handback, definition)) = &self.handback else { return Ok(None) };
         let command =
-            handback.copy(definition, &cluster.definition_store(), &cluster.copy_progress());
-        cluster.observer.progress("");
+            handback.copy(definition, &context.definition_store(), &context.copy_progress());
+        context.observer.clear_progress();
         Ok(command.inspect_err(|_| {
-            cluster
+            context
                 .observer
                 .print_line(&format!("{name} stays stopped; litefs-py app start {name} starts it"));
         })?)
@@ -81,38 +81,38 @@ impl<'a> Removal<'a> {
     /// Removes the application from all machines, and returns its directory on the mount, which stays.
     pub fn finish(&self) -> Result<Option<PathBuf>, Error> {
         if let Some(approval) = &self.approval {
-            self.cluster.withdraw(approval)?;
+            self.context.withdraw_approval(approval)?;
         }
-        await_removal(self.cluster)
+        finish_removal(self.context)
     }
 }
 
 /// Plans the copy of the application to `directory`, and returns that with the definition to copy.
 fn plan_handback(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     approval: &Approval,
     directory: &Path,
     config_file: &Path,
 ) -> Result<(Handback, Definition), Error> {
     // The copy is made from this machine's installation of the application, so that has to be up to date.
-    if cluster.installation().approval().is_none_or(|it| it.definition != approval.definition) {
+    if context.installation().approval().is_none_or(|it| it.definition != approval.definition) {
         return Err(Error::Unavailable(format!(
             "--copy-to needs a machine that can run {}; enable {SERVICE} here, or use another",
-            cluster.app_name
+            context.app_name
         )));
     }
-    let (definition, settings) = settings::installed(cluster, approval, config_file)?;
+    let (definition, settings) = settings::installed(context, approval, config_file)?;
     Ok((block_on(Handback::plan(settings, normalize(directory)))?, definition))
 }
 
 /// The plan as text for the user. `copy` has the directory of `--copy-to`, and the plan for that copy.
 fn describe(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     definition_id: &str,
     copy: Option<(&Path, &Handback)>,
 ) -> String {
     let mut steps =
-        format!("{} will be stopped, and removed from all machines.\n", cluster.app_name);
+        format!("{} will be stopped, and removed from all machines.\n", context.app_name);
     let mut copy_fills_usual_paths = false;
     if let Some((directory, handback)) = copy {
         let copy_step = format!("Its data will be copied to {}.\n", directory.display());
@@ -124,7 +124,7 @@ fn describe(
         copy_fills_usual_paths = handback.replaced().next().is_some();
     }
     // When the application was added, data on the mount may have taken the place of its own directories and files.
-    let has_taken_paths = cluster
+    let has_taken_paths = context
         .definition_store()
         .read(definition_id)
         .is_ok_and(|it| it.mode().policy().replaces_original && !it.places.is_empty());
@@ -139,26 +139,26 @@ const LEAVE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Waits until the machines have stopped their guards, and then removes the application's status and definitions. This
 /// also ends the undoing of a failed `app add`. Returns the application's directory, if the cluster knew one.
-pub fn await_removal(cluster: &AppContext<'_>) -> Result<Option<PathBuf>, Error> {
-    let name = cluster.app_name;
-    let is_installed_here = || cluster.installation().definition().is_ok();
-    let is_gone_here = || !is_installed_here() || !cluster.is_service_active();
+pub fn finish_removal(context: &AppContext<'_>) -> Result<Option<PathBuf>, Error> {
+    let name = context.app_name;
+    let is_installed_here = || context.installation().definition().is_ok();
+    let is_gone_here = || !is_installed_here() || !context.is_service_active();
     // A timeout is no error here. The removal goes on without a machine that does not answer, unless that is this one.
-    cluster.wait("the guards to stop", LEAVE_TIMEOUT, |_, application| {
+    context.wait("the guards to stop", LEAVE_TIMEOUT, |_, application| {
         application.is_none_or(|it| it.guards.is_empty()) && is_gone_here()
     })?;
     if !is_gone_here() {
         let why =
-            format!("this machine has not removed {name} yet; {} says why", cluster.service_log());
+            format!("this machine has not removed {name} yet; {} says why", context.service_log());
         return Err(Error::TryAgain(why));
     }
     let directory =
-        cluster.application()?.map(|it| cluster.config.mount.path.join(it.options.directory));
+        context.application()?.map(|it| context.config.mount.path.join(it.options.directory));
     if directory.is_some() {
-        cluster
+        context
             .node
             .ask(&ForgetApplication { name: name.to_owned(), timeout: Timeout::DEFAULT })?;
     }
-    cluster.definition_store().remove()?;
+    context.definition_store().remove()?;
     Ok(directory)
 }

@@ -4,14 +4,14 @@
 //! drives under a lease. The cluster then starts the applications again whatever becomes of the command, and never on a
 //! mixture of two states.
 //!
-//! The command calls [`Affected::begin`], [`Affected::back_up`] and [`Affected::stop_and_save`], restores within
-//! [`Affected::while_writing`], checks the result with [`Affected::compare`], and calls [`Affected::start_all`]. After a
-//! failure, it calls [`Affected::cancel`] or [`Affected::take_back`] instead.
+//! The command uses [`RestoreOperations`] in this order: `begin`, `back_up`, `stop_and_save`, the restore itself within
+//! `while_writing`, `verify_restored`, and `start_all`. After a failure, it ends with `start_unchanged` or
+//! `revert_and_start` instead.
 
 use std::path::Path;
 
 use crate::backup;
-use crate::cluster::AppContext;
+use crate::context::AppContext;
 use crate::error::Error;
 use crate::operation::{Operation, StartOutcome};
 use litefs_py_base::ClusterVersion;
@@ -45,7 +45,7 @@ pub fn note_on_code(name: &str, history: &ReleaseHistory, restored_ms: i64) -> O
 }
 
 /// The operations of the applications that a restore affects.
-pub struct Affected<'a> {
+pub struct RestoreOperations<'a> {
     participants: Vec<Participant<'a>>,
 }
 
@@ -56,18 +56,18 @@ struct Participant<'a> {
     directory: String,
 }
 
-impl<'a> Affected<'a> {
+impl<'a> RestoreOperations<'a> {
     /// Begins an operation for each application. Nothing is stopped yet.
     pub fn begin(app_contexts: &'a [AppContext<'a>], status: &Status) -> Result<Self, Error> {
         let mut participants = Vec::new();
-        for cluster in app_contexts {
-            let name = cluster.app_name;
+        for context in app_contexts {
+            let name = context.app_name;
             let Some(application) = status.applications.iter().find(|it| it.name == name) else {
                 continue;
             };
             let is_stopped = application.state == ApplicationState::Stopped;
             if is_stopped {
-                cluster.observer.print_line(&format!(
+                context.observer.print_line(&format!(
                     "{name} is stopped, and stays so; litefs-py app start {name} starts it"
                 ));
             }
@@ -80,7 +80,7 @@ impl<'a> Affected<'a> {
             }
             // A restore does not depend on the definition, so it names neither a revision of that nor its software.
             let (revision, software) = (None, "");
-            let operation = Operation::begin(cluster, ReleaseKind::Restore, revision, software)?;
+            let operation = Operation::begin(context, ReleaseKind::Restore, revision, software)?;
             participants
                 .push(Participant { operation, directory: application.options.directory.clone() });
         }
@@ -90,31 +90,32 @@ impl<'a> Affected<'a> {
     /// Brings the backup up to date while the applications still run.
     pub fn back_up(&self) -> Result<(), Error> {
         self.participants.iter().try_for_each(|Participant { operation, directory }| {
-            operation.cluster.node.back_up_moment(directory.as_ref()).map(drop)
+            operation.context.node.back_up_moment(directory.as_ref()).map(drop)
         })
     }
 
     /// The [notes](note_on_code) for a restore to this time.
     pub fn notes(&self, restored_ms: i64) -> Vec<String> {
-        let note = |cluster: &AppContext<'_>| {
-            note_on_code(cluster.app_name, &cluster.history().ok()?, restored_ms)
+        let note = |context: &AppContext<'_>| {
+            note_on_code(context.app_name, &context.history().ok()?, restored_ms)
         };
-        self.participants.iter().filter_map(|it| note(it.operation.cluster)).collect()
+        self.participants.iter().filter_map(|it| note(it.operation.context)).collect()
     }
 
     /// Stops the applications and saves their data, for a restore to the time `restored_ms`. `has_backup` says whether
     /// [`Self::back_up`] has worked.
     pub fn stop_and_save(&self, restored_ms: i64, has_backup: bool) -> Result<(), Error> {
         for Participant { operation, .. } in &self.participants {
-            let AppContext { observer, app_name: name, .. } = operation.cluster;
+            let AppContext { observer, app_name: name, .. } = operation.context;
             observer.print_line(&format!("stopping {name} for the restore"));
             operation.pause()?;
         }
         for Participant { operation, directory } in &self.participants {
             // Record the saved state, to which a failed restore goes back. If the data cannot be saved, that is no
             // error here: the restore itself decides whether it may replace them.
-            if has_backup && let Ok((before, state)) = backup::save(operation.cluster, directory) {
-                operation.act(Action::SaveState { before, state })?;
+            if has_backup && let Ok((saved_in, state)) = backup::save(operation.context, directory)
+            {
+                operation.act(Action::SaveState { before: saved_in, state })?;
             }
             // From this step on, the cluster knows that the data may be half changed.
             operation.act(Action::Change { from_ms: Some(restored_ms) })?;
@@ -124,11 +125,11 @@ impl<'a> Affected<'a> {
 
     /// After the restore, fails if the applications' directories differ from the backup. `removes` says whether the
     /// restore was to remove what the backup lacks.
-    pub fn compare(&self, restore: &mut InPlace<'_>, removes: bool) -> Result<(), Error> {
+    pub fn verify_restored(&self, restore: &mut InPlace<'_>, removes: bool) -> Result<(), Error> {
         // All applications share one node, so any of them can describe the mount.
         let Some(first) = self.participants.first() else { return Ok(()) };
         let mut differences =
-            restore.differences(&first.operation.cluster.node.mount()?, removes)?;
+            restore.differences(&first.operation.context.node.mount()?, removes)?;
         differences
             .retain(|path| self.participants.iter().any(|it| path.starts_with(&it.directory)));
         if differences.is_empty() {
@@ -168,29 +169,29 @@ impl<'a> Affected<'a> {
     }
 
     /// After a restore that has changed nothing, starts the applications that ran before it.
-    pub fn cancel(&self, why: &str) {
+    pub fn start_unchanged(&self, why: &str) {
         self.participants
             .iter()
-            .for_each(|it| it.operation.take_back(Action::Cancel { why: one_line(why) }));
+            .for_each(|it| it.operation.abort_with(Action::Cancel { why: one_line(why) }));
     }
 
-    /// After a restore that has stopped halfway, fails the operations, and puts each application's saved data back.
-    pub fn take_back(&self, why: &str) {
+    /// After a restore that has stopped halfway, puts each application's saved data back, and starts it on those.
+    pub fn revert_and_start(&self, why: &str) {
         self.participants
             .iter()
-            .for_each(|it| it.operation.take_back(Action::Fail { why: one_line(why) }));
+            .for_each(|it| it.operation.abort_with(Action::Fail { why: one_line(why) }));
     }
 }
 
 /// Waits for the application to start on the restored data, and prints or returns the outcome.
 fn report_start(operation: &Operation<'_>) -> Result<(), Error> {
-    let cluster = operation.cluster;
-    let name = cluster.app_name;
+    let context = operation.context;
+    let name = context.app_name;
     let why = match operation.await_outcome()? {
         // The application was stopped before the restore, and stays so.
         StartOutcome::Untested => return Ok(()),
         StartOutcome::Passed => {
-            cluster
+            context
                 .observer
                 .print_line(&format!("{name} is {}", operation.await_settled()?.as_str()));
             return Ok(());

@@ -9,8 +9,8 @@
 
 use std::path::Path;
 
-use crate::backup::{BackedUpDirectory, REPLACING, checksum_of, excluded, has_point, list_paths};
-use crate::cluster::AppContext;
+use crate::backup::{BackedUpDirectory, checksum_of, excluded, has_point, list_paths};
+use crate::context::AppContext;
 use crate::definition::copy_all;
 use crate::error::Error;
 use crate::local_copy::{self, unused_failed_path};
@@ -24,6 +24,7 @@ const NAME_BYTES_MAX: usize = 36;
 
 /// The name of the restore point that keeps what a failed release has written on top of the `saved` state.
 fn failed_point(application: &str, saved: &SavedState) -> Option<PointName> {
+    // The number of the log entry tells applications apart, so a name that is cut short needs no hash.
     let application = application.get(..NAME_BYTES_MAX).unwrap_or(application);
     PointName::try_from(format!("failed-{application}-{}", saved.entry)).ok()
 }
@@ -39,30 +40,30 @@ pub(crate) fn point_before(application: &str, release: u64) -> Result<PointName,
 }
 
 /// Keeps the failed release's data in a restore point, or else in a copy on the mount. Returns where, as text for the user.
-fn keep_failed(
-    cluster: &AppContext<'_>,
+fn set_failed_data_aside(
+    context: &AppContext<'_>,
     data: &Path,
     saved: Option<&SavedState>,
 ) -> Result<String, Error> {
-    if let Some(point) = saved.and_then(|saved| failed_point(cluster.app_name, saved)) {
+    if let Some(point) = saved.and_then(|saved| failed_point(context.app_name, saved)) {
         let request = BackupRequest {
             any_target: true,
             point: Some(Naming::Keep(point.clone())),
             ..BackupRequest::default()
         };
         // An earlier attempt to go back may have made the point already.
-        if cluster.node.back_up(&request).is_ok() || has_point(cluster, &point) {
+        if context.node.back_up(&request).is_ok() || has_point(context, &point) {
             return Ok(format!("the restore point {}", point.as_str()));
         }
     }
     let kept = unused_failed_path(data);
-    copy_all("the data of the failed release", data, &kept, &cluster.copy_progress())?;
+    copy_all("the data of the failed release", data, &kept, &context.copy_progress())?;
     Ok(kept.display().to_string())
 }
 
 /// Removes the restore points of the releases that have left the history.
 pub(crate) fn forget_expired(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     old_history: &ReleaseHistory,
     new_history: &ReleaseHistory,
 ) {
@@ -73,19 +74,19 @@ pub(crate) fn forget_expired(
         // `until_entry` marks the end of the application's stop, and a rolling update has no stop.
         let was_rolling = saved.until_entry.is_none();
         if was_rolling {
-            return point_before(cluster.app_name, release.number).ok();
+            return point_before(context.app_name, release.number).ok();
         }
-        // Any other release has a point only if it has failed.
+        // Any other release has a point only if it was taken back.
         let is_taken_back = release.outcome == ReleaseOutcome::TakenBack;
-        if is_taken_back { failed_point(cluster.app_name, saved) } else { None }
+        if is_taken_back { failed_point(context.app_name, saved) } else { None }
     });
-    for point in points.filter(|point| has_point(cluster, point)) {
+    for point in points.filter(|point| has_point(context, point)) {
         let request = BackupRequest {
             point: Some(Naming::Forget(point.clone())),
             ..BackupRequest::default()
         };
-        if let Err(error) = cluster.node.back_up(&request) {
-            cluster.observer.print_line(&format!(
+        if let Err(error) = context.node.back_up(&request) {
+            context.observer.print_line(&format!(
                 "warning: the restore point {} stays: {error}",
                 point.as_str()
             ));
@@ -93,47 +94,46 @@ pub(crate) fn forget_expired(
     }
 }
 
-/// Restores the state that an operation has `saved`, and fails unless the directory then has exactly that. An operation
-/// of version 0.5 has recorded only a time, and no `saved` state.
+/// Restores the state that an operation has `saved`, apart from the databases that `backup.exclude` leaves out. Both
+/// ways of restoring verify their result. An operation of version 0.5 has recorded only a time, and no `saved` state.
 pub(crate) fn restore_saved_state(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     directory: &str,
     operation: &OperationStatus,
     saved: Option<&SavedState>,
 ) -> Result<(), Error> {
-    let data = cluster.config.mount.path.join(directory);
+    let data = context.config.mount.path.join(directory);
     let mut left_out = Vec::new();
     let saved_in = &operation.before;
     let failed_data_location = match *saved_in {
         Some(Before::Backup { at_ms }) => {
             let backed_up = match saved {
-                Some(saved) => BackedUpDirectory::find_saved(cluster, directory, saved)?,
-                None => BackedUpDirectory::find_at(cluster, directory, at_ms)?,
+                Some(saved) => BackedUpDirectory::find_saved(context, directory, saved)?,
+                None => BackedUpDirectory::find_at(context, directory, at_ms)?,
             };
             // Download the saved state. Then keep the present data, if they differ from it, before they are replaced.
-            let mut prepared = backed_up.prepare(cluster)?;
-            let mount = cluster.node.mount()?;
+            let mut prepared = backed_up.prepare(context)?;
+            let mount = context.node.mount()?;
             left_out = excluded(&mount, directory);
-            let has_written =
-                !prepared.differences(&mount, REPLACING.removes_extra_files)?.is_empty();
+            let has_written = BackedUpDirectory::would_change(&mut prepared, &mount)?;
             let kept = if has_written && data.exists() {
-                Some(keep_failed(cluster, &data, saved)?)
+                Some(set_failed_data_aside(context, &data, saved)?)
             } else {
                 None
             };
-            BackedUpDirectory::replace_directory(cluster, &mut prepared)?;
+            BackedUpDirectory::replace_directory(context, &mut prepared)?;
             kept
         }
         Some(Before::Copy) => {
-            let copy = cluster.installation().undo_copy(operation.release);
+            let copy = context.installation().undo_copy(operation.release);
             local_copy::restore(&copy, &data, saved)?.map(|kept| kept.display().to_string())
         }
         // `Original` belongs to the addition of an application, which saves nothing.
         Some(Before::Original) | None => return Err(Error::Missing("there is no copy".to_owned())),
     };
-    // Tell the user what has happened. An empty text clears the progress line.
-    let AppContext { observer, app_name: name, .. } = cluster;
-    observer.progress("");
+    // Tell the user what has happened.
+    let AppContext { observer, app_name: name, .. } = context;
+    observer.clear_progress();
     if let Some(SavedState { entry, .. }) = saved {
         observer.print_line(&format!(
             "the data of {name} are back, and equal those at the stop (entry {entry} of the log)"

@@ -10,7 +10,7 @@ use std::fmt::Write;
 use std::path::PathBuf;
 
 use crate::backup::{BackedUpDirectory, Discarded, excluded};
-use crate::cluster::AppContext;
+use crate::context::AppContext;
 use crate::definition::Definition;
 use crate::deployment::{Deployed, Deployment, Strategy};
 use crate::error::Error;
@@ -58,7 +58,7 @@ enum DataSource {
 
 /// Finds the data that the chosen release has left: in the backup, or else in a local copy on this machine.
 fn find_data(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     history: &ReleaseHistory,
     chosen: ChosenRelease<'_>,
     directory: &str,
@@ -66,11 +66,11 @@ fn find_data(
     let choices = "--at chooses the data of another time, and --keep-data keeps the present data";
     let saved = chosen.successor.and_then(|number| history.saved.get(&number));
     if let Some(at_ms) = chosen.data_ms
-        && cluster.has_backup()
+        && context.has_backup()
     {
         let backed_up = match saved {
-            Some(saved) => BackedUpDirectory::find_saved(cluster, directory, saved),
-            None => BackedUpDirectory::find_at(cluster, directory, at_ms),
+            Some(saved) => BackedUpDirectory::find_saved(context, directory, saved),
+            None => BackedUpDirectory::find_at(context, directory, at_ms),
         };
         let backed_up = Box::new(backed_up.map_err(|error| error.with_advice(choices))?);
         return Ok(DataSource::Backup {
@@ -80,12 +80,12 @@ fn find_data(
         });
     }
     if let Some(successor) = chosen.successor.and_then(|number| history.numbered(number)) {
-        let path = cluster.installation().undo_copy(successor.number);
-        if successor.node == cluster.config.node.name && path.exists() {
+        let path = context.installation().undo_copy(successor.number);
+        if successor.node == context.config.node.name && path.exists() {
             return Ok(DataSource::Copy { path, at_ms: successor.began_ms, saved: saved.cloned() });
         }
     }
-    let (name, number) = (cluster.app_name, chosen.release.number);
+    let (name, number) = (context.app_name, chosen.release.number);
     Err(Error::Missing(format!(
         "no backup has the data of {name} as release {number} left them; {choices}"
     )))
@@ -99,19 +99,21 @@ fn find_data(
 /// An update that fails early leaves nothing in the history. `has_failed_here` says whether this machine has seen such
 /// an update while the release with the given number was in effect.
 fn follows_failed_update(history: &ReleaseHistory, has_failed_here: impl Fn(u64) -> bool) -> bool {
-    let is_taken_back =
-        |it: &Release| it.kind == ReleaseKind::Update && it.outcome == ReleaseOutcome::TakenBack;
-    // `effective` gives the releases that have taken effect. If the last one has itself failed, a rollback is right.
-    history.releases.last().is_some_and(is_taken_back)
-        || history
-            .effective()
-            .next_back()
-            .is_some_and(|it| it.outcome != ReleaseOutcome::Failed && has_failed_here(it.number))
+    // A release that was taken back has been replaced by the one before it again.
+    let was_taken_back = history.releases.last().is_some_and(|last: &Release| {
+        last.kind == ReleaseKind::Update && last.outcome == ReleaseOutcome::TakenBack
+    });
+    if was_taken_back {
+        return true;
+    }
+    let Some(in_effect) = history.effective().next_back() else { return false };
+    // A release with the outcome `Failed` does not work, but has stayed in effect. Rolling that back is right.
+    in_effect.outcome != ReleaseOutcome::Failed && has_failed_here(in_effect.number)
 }
 
 /// The plan of a rollback. Making it changes nothing.
 pub struct RollbackPlan<'a> {
-    cluster: &'a AppContext<'a>,
+    context: &'a AppContext<'a>,
     /// The cluster's record of the definition that runs now, which is `present`.
     approval: Approval,
     present: Definition,
@@ -125,10 +127,10 @@ pub struct RollbackPlan<'a> {
 
 impl<'a> RollbackPlan<'a> {
     /// Finds the release and its data, and fails if going back to them would be unsafe.
-    pub fn plan(cluster: &'a AppContext<'a>, request: RollbackRequest) -> Result<Self, Error> {
-        let name = cluster.app_name;
-        let (approval, present) = cluster.await_current_definition()?;
-        let history = cluster.history()?;
+    pub fn plan(context: &'a AppContext<'a>, request: RollbackRequest) -> Result<Self, Error> {
+        let name = context.app_name;
+        let (approval, present) = context.await_current_definition()?;
+        let history = context.history()?;
         let listing = format!("litefs-py app history {name} lists its releases");
         let missing = |why: &dyn std::fmt::Display| {
             Error::Missing(format!("cannot roll {name} back: {why}; {listing}"))
@@ -145,22 +147,22 @@ impl<'a> RollbackPlan<'a> {
             && !request.keep_data
             && request.destination == Destination::Previous;
         if is_unreviewed
-            && follows_failed_update(&history, |present| Attempt::has_failed(cluster, present))
+            && follows_failed_update(&history, |in_effect| Attempt::has_failed(context, in_effect))
         {
             return Err(Error::Conflict(format!(
                 "the last update of {name} has not taken effect, so there is nothing to roll back; litefs-py app rollback {name} {number} goes back further, and discards what was written since"
             )));
         }
         // The present floating address stays, because an earlier one may belong to somebody else by now.
-        let definition = cluster
+        let definition = context
             .definition_store()
             .read(id)?
             .with_address(present.options.address, present.options.interface.as_deref());
-        let settings = settings::from_definition(cluster, &definition)?;
+        let settings = settings::from_definition(context, &definition)?;
         // With the same definition and the same data, there is nothing to do.
         if request.keep_data && approval.definition.as_ref() == Some(id) {
             return Ok(Self {
-                cluster,
+                context,
                 approval,
                 present,
                 release,
@@ -178,20 +180,20 @@ impl<'a> RollbackPlan<'a> {
                 "cannot bring back the code of release {number} of {name}, because {why} since; nothing was stopped; put that code back on each machine, and repeat this with --force"
             )));
         }
-        add::check_compatible(cluster, &settings)?;
+        add::check_compatible(context, &settings)?;
         let data = if request.keep_data {
-            DataSource::Present(Strategy::between(cluster, &present, &definition)?)
+            DataSource::Present(Strategy::between(context, &present, &definition)?)
         } else {
-            find_data(cluster, &history, chosen, &settings.options.directory)?
+            find_data(context, &history, chosen, &settings.options.directory)?
         };
-        Ok(Self { cluster, approval, present, release, definition, settings, data: Some(data) })
+        Ok(Self { context, approval, present, release, definition, settings, data: Some(data) })
     }
 
     /// The plan as text for the user, or `None` if there is nothing to do.
     pub fn describe(&self) -> Result<Option<String>, Error> {
         let Release { number, software, .. } = &self.release;
         let mut text =
-            format!("{} goes back to release {number}: {software}\n", self.cluster.app_name);
+            format!("{} goes back to release {number}: {software}\n", self.context.app_name);
         if self.definition.project.is_none() {
             text += "Its program is no part of a release, so each machine runs what it has at that path.\n";
         }
@@ -199,7 +201,7 @@ impl<'a> RollbackPlan<'a> {
             None => return Ok(None),
             Some(DataSource::Present(strategy)) => format!(
                 "Its data stay as they are, so that release has to cope with what later ones have written.\n{}",
-                strategy.describe(self.cluster, /* is_code_replaced */ false)
+                strategy.describe(self.context, /* is_code_replaced */ false)
             ),
             Some(DataSource::Backup { backed_up, is_by_time, .. }) => {
                 self.describe_loss(backed_up, *is_by_time)?
@@ -218,7 +220,7 @@ impl<'a> RollbackPlan<'a> {
         backed_up: &BackedUpDirectory,
         is_by_time: bool,
     ) -> Result<String, Error> {
-        let mount = self.cluster.node.mount()?;
+        let mount = self.context.node.mount()?;
         let mut text = String::new();
         if is_by_time {
             text += "Version 0.5 has recorded only the time at which that release ended, so it gets the last state up to then.\n";
@@ -246,19 +248,20 @@ impl<'a> RollbackPlan<'a> {
         Ok(text + "The present data are backed up first, so another rollback undoes this one.\n")
     }
 
-    /// Carries out the plan.
+    /// Carries out the plan. The deployment *offers* the definition, so that the machines fetch its images. It then
+    /// either *rolls* it out to one machine after the other, or stops the application and *switches* to it.
     pub fn run(&self) -> Result<Deployed, Error> {
-        let Self { cluster, release, definition, settings, .. } = self;
+        let Self { context, release, definition, settings, .. } = self;
         let Some(data) = &self.data else {
             let why = format!(
                 "{} has the definition of release {} already",
-                cluster.app_name, release.number
+                context.app_name, release.number
             );
             return Ok(Deployed::Nothing { why });
         };
         let mut deployment =
-            Deployment::begin(cluster, ReleaseKind::Rollback, &self.approval, &self.present)?;
-        let store = cluster.definition_store();
+            Deployment::begin(context, ReleaseKind::Rollback, &self.approval, &self.present)?;
+        let store = context.definition_store();
         // With the present floating address, the definition may differ from the stored one. It is then stored under a
         // new id.
         let id = match &release.definition {
@@ -273,25 +276,25 @@ impl<'a> RollbackPlan<'a> {
         match data {
             DataSource::Present(Strategy::Roll) => deployment.roll(),
             DataSource::Present(Strategy::Stop(_)) => {
-                deployment.save_data()?;
+                deployment.begin_saving_data()?;
                 // The application's directory has a record of the images that have run on it, by which older ones are
-                // refused. The data stay here, so that record has to be cleared.
+                // refused. The data are kept, and the record with them, so clear it.
                 deployment.switch(|_| Ok(settings.forget_images()?))
             }
             DataSource::Backup { backed_up, at_ms, .. } => {
                 // The download comes first, while the application still runs.
-                let mut prepared = backed_up.prepare(cluster)?;
-                deployment.save_data()?;
+                let mut prepared = backed_up.prepare(context)?;
+                deployment.begin_saving_data()?;
                 deployment.switch(|operation| {
                     announce_change(operation, *at_ms)?;
-                    BackedUpDirectory::replace_directory(cluster, &mut prepared)
+                    BackedUpDirectory::replace_directory(context, &mut prepared)
                 })
             }
-            // There is no `save` here, because a new local copy would replace the one that is being restored.
+            // The present data are not saved, because a new local copy would replace the one that is being restored.
             DataSource::Copy { path, at_ms, saved } => deployment.switch(|operation| {
                 announce_change(operation, *at_ms)?;
                 if let Some(kept) = local_copy::restore(path, &settings.data(), saved.as_ref())? {
-                    cluster.observer.print_line(&format!(
+                    context.observer.print_line(&format!(
                         "the data that this has replaced are in {}",
                         kept.display()
                     ));

@@ -4,7 +4,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use crate::cluster::AppContext;
+use crate::context::AppContext;
 use crate::definition::Definition;
 use crate::error::Error;
 use litefs_py_base::approvals::Approval;
@@ -12,24 +12,24 @@ use litefs_py_guard::{InstalledDefinition, Mode, Options, Settings, Workload, no
 
 /// The settings of a guard with these options.
 pub fn from_options(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     options: &Options,
     command: &[String],
 ) -> Result<Settings, Error> {
-    let (options, command): (Options, Vec<OsString>) = match &cluster.dev {
+    let (options, command): (Options, Vec<OsString>) = match &context.dev {
         Some(dev) => dev.adapt(options, command)?,
         None => (options.clone(), command.iter().map(OsString::from).collect()),
     };
-    let settings = options.settings(cluster.app_name, &command, &cluster.config)?;
-    Ok(Settings { mode: Mode::Defined, shares_machine: cluster.dev.is_some(), ..settings })
+    let settings = options.settings(context.app_name, &command, &context.config)?;
+    Ok(Settings { mode: Mode::Defined, shares_machine: context.dev.is_some(), ..settings })
 }
 
 /// The settings of the guards of a stored definition.
 pub fn from_definition(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     definition: &Definition,
 ) -> Result<Settings, Error> {
-    let mut settings = from_options(cluster, &definition.options, &definition.command)?;
+    let mut settings = from_options(context, &definition.options, &definition.command)?;
     settings.mode = definition.mode();
     settings.path_choices.files =
         definition.observed.iter().flat_map(|it| it.files.clone()).collect();
@@ -38,15 +38,15 @@ pub fn from_definition(
 
 /// The definition that this machine has installed, and the settings of its guard.
 pub fn installed(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     approval: &Approval,
     config_file: &Path,
 ) -> Result<(Definition, Settings), Error> {
-    let definition = cluster.installation().definition()?;
-    let mut settings = from_definition(cluster, &definition)?;
-    let directory = cluster.installation().directory().to_owned();
+    let definition = context.installation().definition()?;
+    let mut settings = from_definition(context, &definition)?;
+    let directory = context.installation().directory().to_owned();
     let version_file =
-        definition.options.app_version.as_ref().map(|_| cluster.installation().version_file());
+        definition.options.app_version.as_ref().map(|_| context.installation().version_file());
     settings.installation = Some(InstalledDefinition {
         directory,
         config: normalize(config_file),

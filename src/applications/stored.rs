@@ -8,7 +8,7 @@
 //!   machine, a guard that finds the address in use is no standby, and does not probe it again by itself. Without this,
 //!   a copy for tests could take the address while production moves to another machine, and get production's orders.
 
-use crate::cluster::{AppContext, block_on};
+use crate::context::{AppContext, block_on};
 use crate::definition::Definition;
 use crate::error::Error;
 use crate::request::Request;
@@ -49,12 +49,12 @@ fn readdressed(
 
 /// Whether the command would result in this definition.
 pub(crate) fn leads_to(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     choice: &Request,
     id: &str,
     present: &Definition,
 ) -> bool {
-    let stored = cluster.definition_store().read(id);
+    let stored = context.definition_store().read(id);
     stored.is_ok_and(|it| readdressed(&it, choice, Some(present)).is_ok_and(|it| it == *present))
 }
 
@@ -69,14 +69,14 @@ impl StoredDefinition {
     /// Reads the definition `id`, and gives it the requested address. Fails if that is new to the application, and in
     /// use.
     pub(crate) fn find(
-        cluster: &AppContext<'_>,
+        context: &AppContext<'_>,
         request: &Request,
         id: &str,
         present: Option<&Definition>,
     ) -> Result<Self, Error> {
-        let stored = cluster.definition_store().read(id)?;
+        let stored = context.definition_store().read(id)?;
         let definition = readdressed(&stored, request, present)?;
-        let settings = settings::from_definition(cluster, &definition)?;
+        let settings = settings::from_definition(context, &definition)?;
         let ip_of = |it: &Definition| it.options.address.map(|address| address.ip);
         if ip_of(&definition) != present.and_then(ip_of) {
             block_on(check_address(&settings))?;
@@ -90,9 +90,9 @@ impl StoredDefinition {
     }
 
     /// Stores the definition if its address was changed, and returns the id to approve.
-    pub(crate) fn store(&self, cluster: &AppContext<'_>) -> Result<String, Error> {
+    pub(crate) fn store(&self, context: &AppContext<'_>) -> Result<String, Error> {
         if self.is_readdressed {
-            Ok(cluster.definition_store().write(&self.definition)?)
+            Ok(context.definition_store().write(&self.definition)?)
         } else {
             Ok(self.id.clone())
         }

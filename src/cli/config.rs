@@ -328,7 +328,7 @@ async fn differences(target: &NodeArgs) -> Result<Vec<Difference>, Failure> {
         Some(path) => serde_json::to_value(load_config(&path)?).unwrap_or_default(),
         None => view.file.clone(),
     };
-    // `flat` maps each dotted key, such as `write.lock_wait`, to its value.
+    // These map each dotted key, such as `write.lock_wait`, to its value.
     let file = flatten_settings(&file);
     let running = flatten_settings(&view.running);
     let keys = file.keys().chain(running.keys()).collect::<BTreeSet<_>>();

@@ -17,8 +17,8 @@ use litefs_py_base::history::LeaderChange;
 /// ECMA-48 sequences: move to the top left (CUP), erase the rest of the line (EL), and erase the rest of the page (ED).
 /// The screen is overwritten instead of cleared, so that it does not flicker.
 const HOME: &str = "\x1b[H";
-const END_OF_LINE: &str = "\x1b[K";
-const REST: &str = "\x1b[J";
+const ERASE_REST_OF_LINE: &str = "\x1b[K";
+const ERASE_BELOW: &str = "\x1b[J";
 
 /// The lines above a table's rows: an empty one, and the title.
 const TABLE_HEAD_HEIGHT: usize = 2;
@@ -47,8 +47,9 @@ impl ClusterView {
 /// Returns the text that paints these lines from the top of the screen. It does not end in a line break, because on a
 /// full screen that would scroll the first line away.
 pub fn drawing(lines: &[String]) -> String {
-    let lines: Vec<String> = lines.iter().map(|line| printable(line) + END_OF_LINE).collect();
-    HOME.to_owned() + &lines.join("\n") + REST
+    let lines: Vec<String> =
+        lines.iter().map(|line| printable(line) + ERASE_REST_OF_LINE).collect();
+    HOME.to_owned() + &lines.join("\n") + ERASE_BELOW
 }
 
 /// Lays out as much as fits into the terminal's width and height. `databases` is the table of the databases.
@@ -56,9 +57,16 @@ pub fn drawing(lines: &[String]) -> String {
 /// From the top, the sections are the node's summary with the cluster's worst problem, the members, the applications, the
 /// work in progress, the databases, and the last change of the leader. An empty line separates them.
 ///
-/// If the screen is too low, the summary, one database, the work in progress and the members come first, in that order.
-/// Then follow the change of the leader, the applications and the other databases. Only the applications can push the
-/// work in progress out.
+/// If the screen is too short, each section is cut to the lines that remain when these are reserved for later ones:
+///
+/// | Section | Lines that it leaves for later sections |
+/// |---|---|
+/// | members | the work in progress, one database, the footer |
+/// | applications, work in progress | one database, the footer |
+/// | databases | the footer |
+///
+/// The footer is the change of the leader. It gets only the lines that the summary, all members, the work in progress and
+/// one database leave.
 pub fn page(view: &ClusterView, databases: &str, size: TerminalSize) -> Vec<String> {
     let TerminalSize { columns, lines: screen_height } = size;
     let status = &view.status;
@@ -69,7 +77,6 @@ pub fn page(view: &ClusterView, databases: &str, size: TerminalSize) -> Vec<Stri
     let mut shown = wrapped(&summary(status), columns, screen_height);
     shown.push(cut(&safety(status), columns));
 
-    // The footer gets the lines that the more important sections leave.
     let members_height = TABLE_HEAD_HEIGHT + status.members.len();
     let above_footer = shown.len() + members_height + spaced_height(&work) + databases_min_height;
     let leader_change = view.history.last().map_or_default(describe_leader_change);

@@ -1,7 +1,7 @@
 //! An application in a seed, the file from which blank machines form a cluster and start its applications.
 //!
 //! An [`Application`] has the options of `litefs-py app add`, and for Docker Compose a copy of the project's directory.
-//! When the seed is made, [`Application::read_project`] checks that project and embeds its files. On a machine,
+//! When the seed is made, [`Application::prepare_for_seed`] checks that project and embeds its files. On a machine,
 //! [`Application::unpack`] writes it to the disk again, so that it can be added to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +75,7 @@ impl Application {
     /// `locate` resolves a path that the user has given. The `excluded` files are left out. `mount` is the path of the
     /// replicated mount on the machines. The project's size is subtracted from `room_bytes`, which is what the seed has
     /// left for projects.
-    pub(crate) fn read_project(
+    pub(crate) fn prepare_for_seed(
         &mut self,
         locate: impl Fn(&Path) -> PathBuf,
         excluded: &[PathBuf],

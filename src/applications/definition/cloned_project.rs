@@ -96,7 +96,8 @@ impl ProjectCloner<'_> {
                     "the service {name} {why}, so its clone could change the original; leave it out with --without {name}"
                 )));
             }
-            // A source names a volume by its key as the Compose file has it, which is `escaped`, with `$$` for `$`.
+            // A volume that is shared with the original is read-only, but a socket in it would still accept connections.
+            // `shared_volumes` has the keys as the Compose file spells them, with `$$` for `$`.
             let mut sources = service.volumes.iter().filter_map(|entry| entry.source.as_ref());
             if let Some(volume) = sources.find(|source| shared_volumes.contains(source.escaped()))
                 && self.outbound == Outbound::Blocked

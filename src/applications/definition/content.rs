@@ -3,6 +3,9 @@
 //! `app add` and `app update` make a definition on one machine, and store it on the replicated mount. Once root has
 //! approved it, the *guard* on each machine, the process that supervises the application, runs it. A definition never
 //! changes, so each *release* of an application has its own. For a Compose project, it includes a [`ProjectCopy`].
+//!
+//! A *clone* is an isolated test copy of another application, which `app clone` makes. The optional fields are also
+//! missing in definitions that older versions of litefs-py have stored.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,8 +16,8 @@ use serde_json::Value;
 
 use super::code::CodeFingerprint;
 use super::host_resources::HostResources;
+use super::project_copy::{PinnedImage, ProjectCopy};
 use litefs_py_guard::address::AddressSpec;
-use litefs_py_guard::compose::Invocation;
 use litefs_py_guard::compose::config::Config;
 use litefs_py_guard::isolation::CloneSpec;
 use litefs_py_guard::mode::Mode;
@@ -41,8 +44,8 @@ pub struct Definition {
     pub places: Vec<PathBuf>,
     /// This is `None` for a command and for systemd units.
     pub project: Option<ProjectCopy>,
-    /// What `app add` or `app update` has seen of the running application, such as its ports and users. Definitions of
-    /// the first format have none.
+    /// What `app add` or `app update` has seen of the running application, such as its ports and users. The oldest
+    /// definitions have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed: Option<Observed>,
     /// For a clone, this names the application that it was copied from, and says how it is isolated.
@@ -72,7 +75,7 @@ impl Definition {
     }
 
     /// Tells the guards how to run it. A `Cloned` application is isolated. An `Adopted` one stands in for the user's own
-    /// installation, and takes over its paths. A `Defined` one, of the first format, does neither.
+    /// installation, and takes over its paths. A `Defined` one, which is too old to have `observed`, does neither.
     pub fn mode(&self) -> Mode {
         match (self.observed.clone().map(Box::new), self.origin.clone()) {
             (observed, Some(origin)) => {
@@ -101,7 +104,7 @@ impl Definition {
     /// Whether the user has supplied the same for both definitions: options, command, project files and programs. Their
     /// images may differ.
     pub fn has_same_input_as(&self, other: &Self) -> bool {
-        // An archive's id is the hash of its content.
+        // An archive is named by the hash of its content, and `paths` maps each program to its hash.
         let archive_id =
             |definition: &Self| definition.project.as_ref().map(|project| project.archive.clone());
         let has_same_code = match (&self.code_fingerprint, &other.code_fingerprint) {
@@ -114,8 +117,8 @@ impl Definition {
             && has_same_code
     }
 
-    /// Why a rollback from the `later` definition to this one would not run this one's programs again, as when the user
-    /// has overwritten them. Returns `None` if it would. `data` is the application's directory.
+    /// If the user has overwritten this definition's programs since, so that a rollback from the `later` definition would
+    /// not bring them back, this says which. `data` is the application's directory.
     pub fn why_code_is_replaced(&self, later: &Self, data: &Path) -> Option<String> {
         let [code, later_code] =
             [self, later].map(|definition| definition.code_fingerprint.clone().unwrap_or_default());
@@ -226,78 +229,6 @@ impl Definition {
                 }
             }
         }
-    }
-}
-
-/// The part of a definition that describes a Compose project. Its archives are separate files beside the definitions, in
-/// the *store* on the mount, where each file's *id* is the hash of its content.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ProjectCopy {
-    /// The user's Compose files, on the machine where the definition was made.
-    pub files: Vec<PathBuf>,
-    /// The id of a tar file with the project's small files.
-    pub(super) archive: String,
-    /// The Compose file that the guards run.
-    pub(super) model: Value,
-    pub(super) images: Vec<PinnedImage>,
-    /// The options of `docker compose` with which updates read the user's project. This is `None` for a clone, and for a
-    /// definition of litefs-py 0.3, which passed nothing but `files`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub invocation: Option<Invocation>,
-}
-
-/// A container image, fixed to one exact version.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct PinnedImage {
-    /// The name in the user's Compose file, such as `shop:latest`.
-    pub name: String,
-    /// A digest or a generated tag, which never means another image.
-    pub reference: String,
-    /// The exported image. `None` means that the machines pull `reference` from a registry.
-    pub archive: Option<ImageArchive>,
-}
-
-/// The ids of the files in the store that hold the output of `docker save`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub(super) enum ImageArchive {
-    Whole(String),
-    /// The archive is the concatenation of these files.
-    Pieces(Vec<String>),
-}
-
-impl ImageArchive {
-    pub fn ids(&self) -> &[String] {
-        match self {
-            Self::Whole(id) => std::slice::from_ref(id),
-            Self::Pieces(ids) => ids,
-        }
-    }
-}
-
-impl ProjectCopy {
-    pub fn model(&self) -> &Value {
-        &self.model
-    }
-
-    /// Parses [`Self::model`].
-    pub(super) fn config(&self) -> serde_json::Result<Config> {
-        Config::deserialize(&self.model)
-    }
-
-    /// The ids of all its files in the store.
-    pub(super) fn stored_files(&self) -> impl Iterator<Item = &String> {
-        let archives = self.images.iter().filter_map(|image| image.archive.as_ref());
-        archives.flat_map(ImageArchive::ids).chain([&self.archive])
-    }
-
-    /// The directory of the user's Compose files.
-    pub fn directory(&self) -> &Path {
-        self.files.first().and_then(|file| file.parent()).unwrap_or(Path::new("/"))
-    }
-
-    pub(super) fn name(&self) -> &str {
-        self.model["name"].as_str().unwrap_or_default()
     }
 }
 

@@ -13,14 +13,14 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::Store;
-use super::content::ImageArchive;
+use super::project_copy::ImageArchive;
 use super::store::nameless_file;
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::tool;
 
-/// A tar file consists of such blocks, and this field of a header has the size in octal (`pax(1p)`, "ustar Interchange
-/// Format").
+/// A tar file consists of blocks of this size.
 const BLOCK_BYTES: u64 = 512;
+/// The field of a tar header that has the entry's size, in octal (`pax(1p)`, "ustar Interchange Format").
 const SIZE_FIELD: Range<usize> = 124..136;
 
 /// A member of the tar file below this size gets no piece of its own, and stays with the headers around it.

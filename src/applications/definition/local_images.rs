@@ -13,13 +13,13 @@ use std::path::Path;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::content::PinnedImage;
+use super::project_copy::PinnedImage;
 use super::{Definition, Store};
 use litefs_py_base::durable;
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::tool::{self, docker};
 
-/// The file with the references of the images that an installation has used.
+/// The file with the references of the images that the application has used on this machine.
 const REFERENCES_FILE: &str = "images.json";
 
 /// The file with the [`NamesByReference`] of those images.
@@ -33,8 +33,8 @@ fn id_of(name_or_reference: &str) -> Option<String> {
     docker(&["image", "inspect", "--format={{.Id}}", name_or_reference]).ok()
 }
 
-/// Whether the application stands in for the user's own installation, and so manages the names of its images. A test
-/// clone does not. Its images are the original application's, or ones that the user only wants to try.
+/// Whether the application manages the names of its images. A test clone does not. Its images are the original
+/// application's, or ones that the user only wants to try.
 fn owns_names(definition: &Definition) -> bool {
     definition.mode().policy().replaces_original
 }
@@ -84,8 +84,8 @@ pub(super) fn record(definition: &Definition, directory: &Path) -> Result<(), Gu
 }
 
 /// Drops the names of this definition's images from the record, when the application is removed. [`remove_except`] then
-/// leaves those tags alone, so that the user keeps the images.
-pub(super) fn forget_tags(definition: &Definition, directory: &Path) -> Result<(), GuardError> {
+/// leaves those names alone, so that the user keeps the images.
+pub(super) fn forget_names(definition: &Definition, directory: &Path) -> Result<(), GuardError> {
     change_file(&directory.join(NAMES_FILE), |names: &mut NamesByReference| {
         names.retain(|reference, _| definition.images().all(|image| image.reference != *reference));
     })
@@ -121,7 +121,7 @@ pub(super) fn fetch(
 
 /// Moves the user's names from the images of `old` to those of `new`. If a new image has not been fetched yet, the name
 /// is removed, and [`fetch`] sets it later.
-pub(super) fn move_tags(old: &Definition, new: &Definition) {
+pub(super) fn move_names(old: &Definition, new: &Definition) {
     // A name with a digest always means the same image. So does one that is the reference itself, as all of a clone's
     // are.
     for image in
@@ -143,33 +143,43 @@ pub(super) fn move_tags(old: &Definition, new: &Definition) {
 
 /// Removes the reference of an image, and those of its recorded `names` that still point to it. `kept` are the
 /// references that have to stay. Returns whether the reference is gone.
-///
-/// Docker deletes an image only together with its last tag. It refuses that while a container uses the image, but it
-/// removes any other tag even then (`ImageDelete` in moby). So the containers are checked before a name is removed.
 fn try_remove(reference: &str, names: Option<&BTreeSet<String>>, kept: &BTreeSet<String>) -> bool {
     // No id means that the image is gone, provided that Docker answers at all.
     let Some(id) = id_of(reference) else { return docker(&["version"]).is_ok() };
-    let is_this_image = |name_or_reference: &String| id_of(name_or_reference).as_ref() == Some(&id);
     // The names stay if a kept reference means the same image.
     if let Some(names) = names
-        && !kept.iter().any(is_this_image)
+        && !kept.iter().any(|other| has_id(other, &id))
+        && !remove_names(names, &id)
     {
-        let containers = docker(&["ps", "--all", "--quiet", &format!("--filter=ancestor={id}")]);
-        let is_unused = containers.is_ok_and(|ids| ids.is_empty());
-        if !is_unused {
-            return false;
-        }
-        for name in names {
-            if is_this_image(name) && docker(&["image", "rm", name]).is_err() {
-                return false;
-            }
-        }
+        return false;
     }
     docker(&["image", "rm", reference]).is_ok()
 }
 
-/// Removes the images of an installation, except those with the references in `kept`. An image that a container still
-/// uses stays recorded, and is tried again at the next call.
+fn has_id(name_or_reference: &str, id: &str) -> bool {
+    id_of(name_or_reference).as_deref() == Some(id)
+}
+
+/// Removes those `names` that point to the image `id`, unless a container uses that. Returns whether they are gone.
+///
+/// Docker deletes an image only together with its last tag. It refuses that while a container uses the image, but it
+/// removes any other tag even then (`ImageDelete` in moby). So the containers are checked before a name is removed.
+fn remove_names(names: &BTreeSet<String>, id: &str) -> bool {
+    let containers = docker(&["ps", "--all", "--quiet", &format!("--filter=ancestor={id}")]);
+    let is_unused = containers.is_ok_and(|ids| ids.is_empty());
+    if !is_unused {
+        return false;
+    }
+    for name in names {
+        if has_id(name, id) && docker(&["image", "rm", name]).is_err() {
+            return false;
+        }
+    }
+    true
+}
+
+/// Removes the recorded images, except those with the references in `kept`. An image that a container still uses stays
+/// recorded, and is tried again at the next call.
 pub(super) fn remove_except(kept: &BTreeSet<String>, directory: &Path) -> Result<(), GuardError> {
     let names_file = directory.join(NAMES_FILE);
     let references_file = directory.join(REFERENCES_FILE);
@@ -177,9 +187,11 @@ pub(super) fn remove_except(kept: &BTreeSet<String>, directory: &Path) -> Result
     let old_references: BTreeSet<String> = read_file(&references_file);
 
     let mut references = old_references.clone();
-    references.retain(|reference| {
-        kept.contains(reference) || !try_remove(reference, old_names.get(reference), kept)
-    });
+    for reference in old_references.difference(kept) {
+        if try_remove(reference, old_names.get(reference), kept) {
+            references.remove(reference);
+        }
+    }
     let mut names = old_names.clone();
     names.retain(|reference, _| references.contains(reference));
 

@@ -5,7 +5,8 @@
 //! cluster, and with its data on the replicated mount.
 //!
 //! 1. [`Original::record`] notes how the application runs, while the addition is planned.
-//! 2. [`Original::stop`] stops it, and keeps copies of its containers.
+//! 2. [`Original::stop`] stops it. For a container with files outside its volumes, it keeps a snapshot, a
+//!    [`KeptContainer`], from which those files can be put back.
 //! 3. [`Original::first_difference`] compares the running successor with it.
 //!
 //! If the addition fails, the [`RestartPlan`] from [`Original::restart_plan`] starts the original again.
@@ -42,10 +43,10 @@ pub(super) enum Original {
         units: Units,
         /// The names of the units that were active.
         active: Vec<String>,
-        /// The enabled units that start the application at boot. Undoing an addition disables them at first, so they
-        /// have to be enabled again.
+        /// The enabled units that start the application at boot. If the cluster installs the application and removes it
+        /// again, that leaves them disabled.
         starters: BTreeSet<String>,
-        /// The user of the main process, if it was running as a user with a name.
+        /// The user of the main process, if it was running as an ordinary account.
         uid: Option<u32>,
     },
     Project {
@@ -166,7 +167,8 @@ impl Original {
 
     /// Describes the first way in which the successor differs from the original, such as its user, a container's
     /// settings or a missing file. `hostnames` are those that the services have to keep. `exempt_paths` are the paths
-    /// in the containers that the user has given to `--replicate` or `--local`.
+    /// in the containers that the user has given to `--replicate` or `--local`. It blocks the thread while it waits for
+    /// a new container to write its files.
     pub async fn first_difference(
         &self,
         hostnames: &BTreeMap<String, String>,
@@ -205,6 +207,7 @@ fn stop_and_keep(
     invocation: &Invocation,
     containers: &ProjectContainers,
 ) -> io::Result<Vec<KeptContainer>> {
+    // The layers are located while the containers may still run, and read once nothing writes to them.
     let layers: Vec<_> = containers.0.iter().map(Layer::for_container).collect();
     tool::output(invocation.command().arg("stop"))?;
     let mut kept = Vec::new();
@@ -257,7 +260,8 @@ fn first_lost_file(
     ))
 }
 
-/// The uid of the units' main process. Returns `None` if there is no such process, or if no account has that uid.
+/// The uid of the units' main process. Returns `None` if there is no such process, or if that is not the uid of an
+/// ordinary account. Root, nobody and systemd's dynamic users do not count as such.
 fn main_uid(units: &Units) -> Option<u32> {
     let uid = Process::from_pid(units.main_state().ok()?.pid)?.uid;
     // A uid without an account may be that of a `DynamicUser`, which can differ at the next start.

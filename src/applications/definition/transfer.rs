@@ -8,8 +8,8 @@
 //!
 //! - `app add` puts a marker file into the application's directory, which stays until the application first starts
 //!   there. `app update` cannot use the marker, because the directory already has live data.
-//! - Each copy is made in [`PARTIAL_DIRECTORY`], and renamed to its final path when it is complete. Only under the
-//!   marker may it be renamed earlier.
+//! - Each copy is made in [`PARTIAL_DIRECTORY`], and renamed to its final path when it is complete. It may be renamed
+//!   earlier only while the marker exists.
 //!
 //! A transfer overwrites its final paths. The caller has checked that they are free, or left by an interrupted `app add`.
 
@@ -53,15 +53,17 @@ struct PlaceCopy {
 #[derive(Clone, Copy)]
 pub(super) enum TransferKind<'a> {
     /// For `app add`. The marker holds the name of this node.
-    Marked {
-        node: &'a str,
-    },
-    Unmarked,
+    WithMarker { node: &'a str },
+    /// For `app update`, and for an application without places.
+    WithoutMarker,
 }
 
 /// Fails if a process other than those in `except` has one of these files open for writing. The copy could be damaged,
 /// and that process would keep writing to the original after the application has switched to the copy.
-pub(super) fn check_unwritten(files: &HashSet<FileId>, except: &[u32]) -> Result<(), GuardError> {
+pub(super) fn check_no_other_writer(
+    files: &HashSet<FileId>,
+    except: &[u32],
+) -> Result<(), GuardError> {
     let who_has_which_file =
         find_user_of(except, |file, is_written| is_written && files.contains(&file));
     let Some(who_has_which_file) = who_has_which_file else { return Ok(()) };
@@ -92,7 +94,7 @@ impl Transfer {
         kind: TransferKind<'_>,
         progress: Progress<'_>,
     ) -> Result<Self, GuardError> {
-        if let TransferKind::Marked { node } = kind {
+        if let TransferKind::WithMarker { node } = kind {
             durable::write(&data.join(MARKER), node.as_bytes())
                 .map_err(failed("write to", data))?;
         }
@@ -113,21 +115,22 @@ impl Transfer {
         }
         catch_up(place_copies.iter_mut().map(|copy| &mut copy.mirror), progress)?;
         let mut transfer = Self { data: data.to_owned(), place_copies };
-        // Converting needs the final paths before the copy is complete, which is safe only under the marker.
-        if matches!(kind, TransferKind::Marked { .. }) {
+        // Converting needs the final paths before the copy is complete, which is safe only while the marker exists.
+        if matches!(kind, TransferKind::WithMarker { .. }) {
             transfer.convert_databases(progress)?;
         }
         Ok(transfer)
     }
 
     /// Makes the mount convert the copies of large SQLite files into replicated databases. It would otherwise do that
-    /// when the application first opens them, which would delay the start.
+    /// when the application first opens them, which would delay the start. A conversion drops the copy of the WAL, so
+    /// further passes follow it.
     fn convert_databases(&mut self, progress: Progress<'_>) -> Result<(), GuardError> {
         let mut needs_more_passes = false;
         for PlaceCopy { mirror, target } in &mut self.place_copies {
             for database in mirror.large_databases() {
-                // Rename first, because a later rename would turn the databases back into ordinary files. Once the
-                // copy is at `target`, further calls of `move_to` do nothing.
+                // When a directory is renamed, the mount turns the databases in it back into ordinary files. So the
+                // rename comes first. Once the copy is at `target`, further calls of `move_to` do nothing.
                 mirror.move_to(target).map_err(failed("create", target))?;
                 mirror.convert(&database, progress)?;
                 needs_more_passes = true;
@@ -137,13 +140,13 @@ impl Transfer {
         if needs_more_passes { catch_up(mirrors, progress) } else { Ok(()) }
     }
 
-    /// Where the copies are now, within the application's directory.
+    /// Where the copies are now, relative to the application's directory.
     pub(super) fn copies(&self) -> Vec<&Path> {
         let copies = self.place_copies.iter().map(|copy| copy.mirror.destination());
         copies.filter_map(|copy| copy.strip_prefix(&self.data).ok()).collect()
     }
 
-    /// The uid and the gid of each file.
+    /// The uid and the gid of each original file.
     pub(super) fn owners(&self) -> impl Iterator<Item = (u32, u32)> {
         self.place_copies
             .iter()
@@ -156,7 +159,7 @@ impl Transfer {
         self.place_copies.iter_mut().try_for_each(|copy| copy.mirror.final_pass(progress))?;
         // The application has stopped, so no process at all may still be writing to an original.
         let originals = self.place_copies.iter().flat_map(|copy| copy.mirror.entries());
-        check_unwritten(&originals.map(FileId::from_metadata).collect(), &[])?;
+        check_no_other_writer(&originals.map(FileId::from_metadata).collect(), &[])?;
         for PlaceCopy { mirror, target } in &mut self.place_copies {
             mirror.move_to(target).map_err(failed("create", target))?;
         }
@@ -165,7 +168,8 @@ impl Transfer {
     }
 }
 
-/// Removes these copies from the application's directory `data`, together with the partial copies and the marker.
+/// Removes these `copies`, which are absolute paths, and also the partial copies and the marker in the application's
+/// directory `data`.
 pub(super) fn discard(data: &Path, copies: &[PathBuf]) -> Result<(), GuardError> {
     let leftovers = [PARTIAL_DIRECTORY, MARKER].map(|name| data.join(name));
     copies

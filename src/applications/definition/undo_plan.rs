@@ -1,10 +1,10 @@
 //! Undoes a failed `app add`, even if the command has died meanwhile.
 //!
-//! An *addition* copies an application's data onto the replicated mount, stops the *original* (the application as it
-//! ran before), and installs it under the cluster's control.
+//! An *addition* copies an application's data onto the replicated mount, and stops the *original* (the application as it
+//! ran before). The cluster then *approves* the application, and the machines install it.
 //!
 //! 1. Before that, [`UndoPlan::store`] writes the plan to the local disk, and locks it. If the command dies, the
-//!    machine's `app serve` service gets it with [`StoredUndoPlan::take`].
+//!    machine's `app serve` service gets it with [`StoredUndoPlan::lock_and_read`].
 //! 2. After a failure, [`UndoPlan::restart_original`] starts the original again, and [`UndoPlan::clear_mount`] takes
 //!    the copied data off the mount.
 //! 3. [`StoredUndoPlan::remove`] removes the plan, whatever the outcome was.
@@ -22,7 +22,7 @@ use super::Installation;
 use super::installation::KEPT_CONTAINERS_EXTENSION;
 use super::kept_container::KeptContainer;
 use super::transfer::discard;
-use crate::local_copy::keep_failed;
+use crate::local_copy::set_failed_data_aside;
 use litefs_py_base::durable;
 use litefs_py_guard::compose::Invocation;
 use litefs_py_guard::error::{GuardError, failed};
@@ -37,8 +37,8 @@ use litefs_py_guard::tree::{remove_all, unless_removed};
 pub struct UndoPlan {
     /// The addition's number in the application's history, where its outcome can be looked up.
     pub release: u64,
-    /// How often the cluster's approved definition of this application had changed before the addition. A higher value
-    /// later shows that the addition got as far as being approved, so that it may have been installed.
+    /// The cluster's counter of the application's approvals, from before the addition. A higher value later shows that
+    /// the addition was approved, so that it may have been installed.
     pub revision: u64,
     /// How to start the original again.
     #[serde(rename = "revival")]
@@ -58,8 +58,8 @@ pub(super) enum RestartPlan {
     Units {
         /// The names of the units that were active.
         active: Vec<String>,
-        /// The enabled units that start the application at boot. Undoing an addition disables them at first, so they
-        /// have to be enabled again.
+        /// The enabled units that start the application at boot. If the cluster installs the application and removes it
+        /// again, that leaves them disabled.
         starters: BTreeSet<String>,
         /// Whether the main unit was among the active ones.
         was_running: bool,
@@ -133,7 +133,7 @@ impl UndoPlan {
         // The marker of an incomplete copy is removed just before the application's first start on the mount.
         let has_marker = || begun_on(&self.data).is_some();
         if self.data.exists() && !has_marker() {
-            return keep_failed(&self.data).map(Some);
+            return set_failed_data_aside(&self.data).map(Some);
         }
         remove_all(&self.data).map(|()| None).map_err(failed("remove", &self.data))
     }
@@ -150,6 +150,7 @@ impl StoredUndoPlan {
     }
 
     /// Locks and reads the stored plan, or returns `None` if there is none. Waits while another process has the lock.
+    // RENAME take -> lock_and_read
     pub fn take(installation: &Installation) -> Result<Option<Self>, GuardError> {
         let path = plan_path(installation);
         let read = || {
@@ -166,7 +167,7 @@ impl StoredUndoPlan {
     }
 
     pub fn remove(self) -> Result<(), GuardError> {
-        // Only a project has a list of kept containers beside its plan.
+        // Beside the plan of a Compose project is a list of the snapshots of its original containers.
         let _ = fs::remove_file(self.path.with_extension(KEPT_CONTAINERS_EXTENSION));
         fs::remove_file(&self.path).map_err(failed("remove", &self.path))
     }
@@ -194,32 +195,41 @@ impl RestartPlan {
             Self::Project { invocation, services, .. } if reached == AdditionReached::Stopped => {
                 tool::output(invocation.command().arg("start").args(services)).map(|_| true)
             }
-            // The original containers are gone. Create them again, restore their files, and only then start them.
             Self::Project { invocation, services, override_file } => {
-                // The override is written to the supervisor's runtime directory, which is not in use any more.
-                let directory = guard_directory(application);
-                std::fs::create_dir_all(&directory)?;
-                let file = "original.json";
-                durable::write_with_mode(&directory, file, 0o600, override_file)?;
-                let mut with_override = invocation.clone();
-                with_override.files.push(directory.join(file));
-                let up = |options: &[&str]| {
-                    tool::output(
-                        with_override
-                            .command()
-                            .args(["up", "--pull=never", "--no-build"])
-                            .args(options)
-                            .args(services),
-                    )
-                };
-                let outcome = up(&["--no-start", "--force-recreate"])
-                    .and_then(|_| put_files_back(&Installation::new(application), services))
-                    .and_then(|()| up(&["--detach", "--no-recreate"]));
-                std::fs::remove_dir_all(directory)?;
-                outcome.map(|_| true)
+                recreate_containers(application, invocation, services, override_file).map(|()| true)
             }
         }
     }
+}
+
+/// Creates the original containers of these services again, restores their files, and only then starts them.
+fn recreate_containers(
+    application: &str,
+    invocation: &Invocation,
+    services: &BTreeSet<String>,
+    override_file: &[u8],
+) -> io::Result<()> {
+    // The override is written to the supervisor's runtime directory, which is not in use any more.
+    let directory = guard_directory(application);
+    std::fs::create_dir_all(&directory)?;
+    let file = "original.json";
+    durable::write_with_mode(&directory, file, 0o600, override_file)?;
+    let mut with_override = invocation.clone();
+    with_override.files.push(directory.join(file));
+    let up = |options: &[&str]| {
+        tool::output(
+            with_override
+                .command()
+                .args(["up", "--pull=never", "--no-build"])
+                .args(options)
+                .args(services),
+        )
+    };
+    let outcome = up(&["--no-start", "--force-recreate"])
+        .and_then(|_| put_files_back(&Installation::new(application), services))
+        .and_then(|()| up(&["--detach", "--no-recreate"]));
+    std::fs::remove_dir_all(directory)?;
+    outcome.map(drop)
 }
 
 /// Gives the new containers of these services what the original ones had outside their volumes.

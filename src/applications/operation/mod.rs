@@ -8,29 +8,30 @@
 //! | `Preparing` | The application still runs. The worker offers its new *definition*, which says how to run it. | [`Operation::pause`], or `Operation::roll` |
 //! | `Paused` | The application stops, and the worker saves its data. | [`Action::Change`], or [`Action::Try`] |
 //! | `Changing` | The worker changes the data, within [`Operation::while_writing`]. | [`Action::Try`] |
-//! | `Trial`, `Verifying` | The release starts, and clients wait until it has passed its checks. | [`Operation::follow`] |
-//! | `Rolling` | The leader replaces the release on one machine after the other, without a stop. | [`Operation::follow`] |
-//! | `Reverting` | The release has failed, and the worker puts the saved data back. | [`Operation::follow`] |
+//! | `Trial` | The release starts, and clients wait until it has passed its health check. | [`Operation::await_outcome`] |
+//! | `Verifying` | The worker compares a newly added application with how it ran before. | [`Operation::await_outcome_checking`] |
+//! | `Rolling` | The leader replaces the release on one machine after the other, without a stop. | [`Operation::await_outcome`] |
+//! | `Reverting` | The release has failed, and the worker puts the saved data back. | [`Operation::await_outcome`] |
 //!
-//! This file has the steps up to the start of the release, and `outcome` has the rest.
+//! This file has the steps up to the start of the release. `outcome` and `reverting` have the rest.
 //!
 //! # Rules
 //!
 //! - **The cluster can end any operation.** Each step is in the log, and the leader ends an operation whose worker is
-//!   silent. Without this, an interrupted restore would leave the application stopped, and look like an operator's
-//!   wish.
-//! - **A worker never writes without its lease.** Once the leader has proposed that a worker's lease has lapsed, it
-//!   never renews it, and a worker exits if its lease runs out while it changes data. Without this, a restore that was
-//!   cut off would go on writing under the application that the cluster has started again.
+//!   silent. Without this, an interrupted restore would leave the application stopped, as if the operator had stopped it.
+//! - **A worker never writes without its lease.** The leader renews no lease whose lapse it has proposed, and a worker
+//!   exits if its lease runs out while it changes data. Without this, a restore that was cut off would go on writing
+//!   under the application that the cluster has started again.
 
 mod outcome;
+mod reverting;
 mod worker;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cluster::{AppContext, STOP_TIMEOUT};
+use crate::context::{AppContext, STOP_TIMEOUT};
 use crate::definition::Definition;
 use crate::error::Error;
 use litefs_py_api::requests::ListApplications;
@@ -47,13 +48,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tells the cluster that this machine has the images of the definition that is offered for an application.
 /// Each machine sends this step, so the cluster accepts it from others than the operation's worker too.
-pub fn report_fetched(cluster: &AppContext<'_>) -> Result<(), Error> {
-    Worker::new(cluster).send(Action::Fetched, None).map(drop)
+pub fn report_fetched(context: &AppContext<'_>) -> Result<(), Error> {
+    Worker::new(context).send(Action::Fetched, /* ticket */ None).map(drop)
 }
 
 /// An operation of which this process is the worker. If it is dropped before its pause, it leaves no trace.
 pub struct Operation<'a> {
-    pub(crate) cluster: &'a AppContext<'a>,
+    pub(crate) context: &'a AppContext<'a>,
     worker: Worker,
     lease: Arc<Lease>,
     /// The number of the release that the operation makes.
@@ -67,50 +68,50 @@ impl<'a> Operation<'a> {
     /// the caller saw it when it made its plan, so that the cluster can refuse an outdated plan. `software` names what
     /// the application runs now, for the history.
     pub(crate) fn begin(
-        cluster: &'a AppContext<'a>,
+        context: &'a AppContext<'a>,
         kind: ReleaseKind,
         revision: Option<u64>,
         software: &str,
     ) -> Result<Self, Error> {
-        cluster.await_other_operation()?;
+        context.await_other_operation()?;
         let begin = Action::Begin { kind, revision, software: one_line(software) };
-        Self::become_worker(cluster, begin)
+        Self::become_worker(context, begin)
     }
 
     /// Becomes the worker of an operation, by an action that begins one or takes one over.
-    fn become_worker(cluster: &'a AppContext<'a>, action: Action) -> Result<Self, Error> {
-        let worker = Worker::new(cluster);
-        let Some(status) = worker.send(action, None)?.operation else {
+    fn become_worker(context: &'a AppContext<'a>, action: Action) -> Result<Self, Error> {
+        let worker = Worker::new(context);
+        let Some(status) = worker.send(action, /* ticket */ None)?.operation else {
             return Err(Error::TryAgain("the operation has ended at once; try again".to_owned()));
         };
         let is_preparing = AtomicBool::new(status.phase == OperationPhase::Preparing);
-        let lease = Lease::start(worker.clone(), cluster.app_name, cluster.observer);
-        Ok(Self { cluster, worker, lease, release: status.release, is_preparing })
+        let lease = Lease::start(worker.clone(), context.app_name, context.observer);
+        Ok(Self { context, worker, lease, release: status.release, is_preparing })
     }
 
     /// Records a step in the log, and returns the application's history after it.
     pub fn act(&self, action: Action) -> Result<ReleaseHistory, Error> {
-        self.worker.send(action, None)
+        self.worker.send(action, /* ticket */ None)
     }
 
     /// Gives the operation the stored definition that is to replace the present one. A definition runs as root on all
     /// machines, so the node demands a ticket, which proves that this process can write to its data directory.
     pub(crate) fn offer(&self, id: &str, definition: &Definition) -> Result<(), Error> {
-        let ticket = self.cluster.issue_ticket()?;
+        let ticket = self.context.issue_ticket()?;
         let software = one_line(&definition.software());
         let offer = Offer { definition: id.to_owned(), software, changes_software: true };
         self.worker.send(Action::Offer(offer), Some(&ticket)).map(drop)
     }
 
     fn application(&self) -> Result<Option<ApplicationStatus>, Error> {
-        let all = self.cluster.node.ask(&ListApplications {})?;
-        Ok(all.into_iter().find(|one| one.name == self.cluster.app_name))
+        let all = self.context.node.ask(&ListApplications {})?;
+        Ok(all.into_iter().find(|one| one.name == self.context.app_name))
     }
 
     /// Stops the application, and returns when this node shows all that it has written. Clients wait from now on.
     pub fn pause(&self) -> Result<(), Error> {
-        let name = self.cluster.app_name;
-        let _progress = self.cluster.observer.step(format!("waiting for {name} to stop"));
+        let name = self.context.app_name;
+        let _progress = self.context.observer.step(format!("waiting for {name} to stop"));
         let began = Instant::now();
         self.is_preparing.store(false, Ordering::SeqCst);
         while began.elapsed() < STOP_TIMEOUT {
@@ -125,14 +126,14 @@ impl<'a> Operation<'a> {
 
     /// Ends the stopped application's permission to write to its directory, and waits until this node has its writes.
     fn confirm_stopped(&self) -> Result<(), Error> {
-        // The cluster withdraws the permission when it gets a `Pause` after the stop. The last one may have come just
-        // before it.
+        // The cluster withdraws the permission when it gets a `Pause` after the stop. The caller's last `Pause` may have
+        // arrived just before the stop, so one more is sent.
         self.act(Action::Pause)?;
-        self.cluster.barrier().map(drop)
+        self.context.barrier().map(drop)
     }
 
-    /// Tells the leader to replace the application on one machine after the other, without a stop. `saved` is the restore
-    /// point from before, if there is one.
+    /// Tells the leader to replace the application on one machine after the other, without a stop. If the data were
+    /// saved first, `saved` says where they are, and has their checksums.
     pub(crate) fn roll(&self, saved: Option<(Before, SavedState)>) -> Result<(), Error> {
         let (before, state) = saved.unzip();
         self.act(Action::Roll { before, state })?;

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::POLL_INTERVAL;
-use crate::cluster::{AppContext, Node, ProgressObserver};
+use crate::context::{AppContext, Node, ProgressObserver};
 use crate::error::Error;
 use litefs_py_api::requests::{Json, Operate, Timeout};
 use litefs_py_base::clock::since_boot;
@@ -27,10 +27,10 @@ pub struct Worker {
 }
 
 impl Worker {
-    pub fn new(cluster: &AppContext<'_>) -> Self {
+    pub fn new(context: &AppContext<'_>) -> Self {
         Self {
-            node: Arc::clone(&cluster.node),
-            application: cluster.app_name.to_owned(),
+            node: Arc::clone(&context.node),
+            application: context.app_name.to_owned(),
             number: rand::random(),
         }
     }

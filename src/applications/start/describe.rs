@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::AppContext;
+use crate::context::AppContext;
 use crate::error::Error;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_guard::list;
@@ -60,8 +60,8 @@ pub fn describe_problem(application: &ApplicationStatus) -> Option<String> {
 }
 
 /// What the operator can do about a release that stays although it does not work.
-pub fn advice_on_failed_release(cluster: &AppContext<'_>, release: u64) -> String {
-    let name = cluster.app_name;
+pub fn advice_on_failed_release(context: &AppContext<'_>, release: u64) -> String {
+    let name = context.app_name;
     let with_data = format!(
         "litefs-py app rollback {name} goes back with the data from before, and discards what was written since"
     );
@@ -71,7 +71,7 @@ pub fn advice_on_failed_release(cluster: &AppContext<'_>, release: u64) -> Strin
         )),
         Some(format!("litefs-py app update {name} installs a correction")),
         Some(format!("litefs-py app rollback {name} --keep-data goes back, and keeps the data")),
-        (cluster.has_backup() || cluster.installation().undo_copy(release).exists())
+        (context.has_backup() || context.installation().undo_copy(release).exists())
             .then_some(with_data),
     ];
     lines.into_iter().flatten().collect::<Vec<_>>().join("\n")

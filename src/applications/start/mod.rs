@@ -13,7 +13,7 @@ mod steadiness;
 
 use std::time::{Duration, Instant};
 
-use crate::cluster::{AppContext, block_on, warnings};
+use crate::context::{AppContext, block_on, warnings};
 use crate::definition::Adoption;
 use crate::error::Error;
 use crate::local_copy::PlainCopy;
@@ -35,20 +35,20 @@ const BLOCKED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Waits until the new release has passed its first check, or the operation has ended otherwise. For a newly added
 /// application, `original` describes how it ran outside the cluster, and the new instance has to match that.
 pub fn await_start(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     operation: &Operation<'_>,
     original: Option<&Adoption>,
 ) -> Result<StartOutcome, Error> {
     let mut blocked_since = None;
     // The callback is polled, and returns the reason if the release has to count as failed.
-    operation.follow(&mut |phase| {
+    operation.await_outcome_checking(&mut |phase| {
         if let Some(adoption) = original
             && phase == OperationPhase::Verifying
         {
             // The health check has passed. Any difference from the original, such as a missing file, is a failure.
             return block_on(adoption.first_difference());
         }
-        let Some(warning) = blocking_warning(&cluster.status()?, cluster.app_name) else {
+        let Some(warning) = blocking_warning(&context.status()?, context.app_name) else {
             blocked_since = None;
             return Ok(None);
         };
@@ -72,12 +72,12 @@ fn blocking_warning(status: &Status, name: &str) -> Option<String> {
 /// Watches a release that has passed its first check, and waits for its standbys. If it fails now, clients may have
 /// written to it, so nothing is taken back, and the operator chooses. Otherwise the local copy of the earlier data is
 /// removed.
-pub fn confirm_release(cluster: &AppContext<'_>, release: u64) -> Result<Placement, Error> {
-    let name = cluster.app_name;
-    await_steadiness(cluster, |why| {
-        let advice = advice_on_failed_release(cluster, release);
+pub fn confirm_release(context: &AppContext<'_>, release: u64) -> Result<Placement, Error> {
+    let name = context.app_name;
+    await_steadiness(context, |why| {
+        let advice = advice_on_failed_release(context, release);
         Error::ReleaseFailed(format!("{name} has failed after its first check: {why}\n{advice}"))
     })?;
-    PlainCopy::remove(&cluster.installation().undo_directory());
-    await_standbys(cluster)
+    PlainCopy::remove(&context.installation().undo_directory());
+    await_standbys(context)
 }

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use super::{describe_notes, describe_placement};
-use crate::cluster::{AppContext, warnings};
+use crate::context::{AppContext, warnings};
 use crate::definition::SERVICE;
 use crate::error::Error;
 use litefs_py_base::applications::ApplicationStatus;
@@ -31,29 +31,29 @@ pub struct Placement {
 
 /// Waits for the standbys of an application that is running, and describes the result. None of the timeouts is an
 /// error.
-pub fn await_standbys(cluster: &AppContext<'_>) -> Result<Placement, Error> {
-    let status = poll_until_prepared(cluster)?;
-    let Some(application) = status.applications.iter().find(|it| it.name == cluster.app_name)
+pub fn await_standbys(context: &AppContext<'_>) -> Result<Placement, Error> {
+    let status = poll_until_prepared(context)?;
+    let Some(application) = status.applications.iter().find(|it| it.name == context.app_name)
     else {
         return Ok(Placement::default());
     };
-    let text = describe_standbys(cluster, &status, application);
+    let text = describe_standbys(context, &status, application);
     Ok(Placement { text, has_standby: !application.standbys.is_empty() })
 }
 
 /// Gives the other machines time to get ready, and returns the last status.
-fn poll_until_prepared(cluster: &AppContext<'_>) -> Result<Status, Error> {
-    let name = cluster.app_name;
+fn poll_until_prepared(context: &AppContext<'_>) -> Result<Status, Error> {
+    let name = context.app_name;
     let is_complete = |status: &Status, application: Option<&ApplicationStatus>| {
         // A warning can stay for a moment after its cause is gone, so this waits for the warnings to clear too.
         unprepared_members(status, application).is_empty()
             && warnings(status, Some(name)).next().is_none()
     };
-    cluster.wait("the standbys", GUARD_TIMEOUT, is_complete)?;
+    context.wait("the standbys", GUARD_TIMEOUT, is_complete)?;
 
     // A machine that fetches images gets more time, and then `GUARD_TIMEOUT` once more to start its guard.
     let mut last_seen_fetching = None;
-    cluster.wait("the standbys' images", IMAGE_TIMEOUT, |status, application| {
+    context.wait("the standbys' images", IMAGE_TIMEOUT, |status, application| {
         let is_fetching = application.is_some_and(|application| {
             application.machines.values().any(|findings| findings.is_fetching)
         });
@@ -66,23 +66,24 @@ fn poll_until_prepared(cluster: &AppContext<'_>) -> Result<Status, Error> {
     })?;
 
     // This ends at once unless the application runs on every machine.
-    cluster.wait("the other instances", INSTANCES_TIMEOUT, |_, application| {
+    context.wait("the other instances", INSTANCES_TIMEOUT, |_, application| {
         !application.is_some_and(ApplicationStatus::has_changing_instance)
     })
 }
 
 /// Says where the application runs, and why any other machine is no standby.
 fn describe_standbys(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     status: &Status,
     application: &ApplicationStatus,
 ) -> String {
-    let name = cluster.app_name;
+    let name = context.app_name;
     let place = application.node.as_deref().unwrap_or("no machine");
     let standbys = match &application.standbys[..] {
         [] => "no standby yet".to_owned(),
         names => format!("standbys on {}", list(names)),
     };
+    // Only an application that runs on every machine has `instances`.
     let mut lines = vec![match application.instances {
         Some(_) => describe_placement(application),
         None => format!("{name} is {} on {place}, with {standbys}", application.state.as_str()),
@@ -93,7 +94,7 @@ fn describe_standbys(
         // A member whose guard reports has given its own reason in the warnings.
         let has_reported = application.machines.contains_key(member);
         if !has_reported || status.drained.contains(member) {
-            let advice = advice_for_member(cluster, status, member);
+            let advice = advice_for_member(context, status, member);
             lines.push(format!("{name}: {member} is no standby; {advice}"));
         }
     }
@@ -101,14 +102,14 @@ fn describe_standbys(
 }
 
 /// Says why a member is no standby, or how to make it one.
-fn advice_for_member(cluster: &AppContext<'_>, status: &Status, member: &str) -> String {
+fn advice_for_member(context: &AppContext<'_>, status: &Status, member: &str) -> String {
     if !status.members.iter().any(|it| it.name == member && it.reachable) {
         "it cannot be reached, and gets the definition when it is back".to_owned()
     } else if status.drained.iter().any(|it| it == member) {
         format!("it is drained, until litefs-py app undrain {member}")
-    } else if cluster.dev.is_some() {
+    } else if context.dev.is_some() {
         // The nodes of a development cluster share this machine, and have no systemd service.
-        format!("litefs-py app logs {} may say why", cluster.app_name)
+        format!("litefs-py app logs {} may say why", context.app_name)
     } else {
         format!("to make it one, run there: systemctl enable --now {SERVICE}")
     }

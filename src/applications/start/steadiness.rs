@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use super::describe_problem;
-use crate::cluster::AppContext;
+use crate::context::AppContext;
 use crate::error::Error;
 use litefs_py_base::applications::{ApplicationState, ApplicationStatus};
 use litefs_py_guard::STEADY_TIME;
@@ -87,33 +87,33 @@ impl SteadinessCheck {
 
 /// Waits until the application is steady. If it fails instead, `to_error` makes the error from the reason.
 pub fn await_steadiness(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     to_error: impl FnOnce(&str) -> Error,
 ) -> Result<(), Error> {
-    await_steady_or(cluster, |_| false, to_error)
+    await_steady_or(context, |_| false, to_error)
 }
 
 /// Like [`await_steadiness`], but it is enough that the application runs, and has had no trouble so far.
 pub fn await_running(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     to_error: impl FnOnce(&str) -> Error,
 ) -> Result<(), Error> {
     let runs_without_trouble = |application: &ApplicationStatus| {
         application.state == ApplicationState::Running
             && application.active_findings().is_none_or(|it| it.trouble.is_none())
     };
-    await_steady_or(cluster, runs_without_trouble, to_error)
+    await_steady_or(context, runs_without_trouble, to_error)
 }
 
 /// Polls the status until the application is steady, `is_enough` holds, or it has failed.
 fn await_steady_or(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     is_enough: impl Fn(&ApplicationStatus) -> bool,
     to_error: impl FnOnce(&str) -> Error,
 ) -> Result<(), Error> {
     let mut check = SteadinessCheck::default();
     let mut verdict = Steadiness::Pending;
-    cluster.wait("the first seconds to pass", STEADINESS_TIMEOUT * 2, |_, application| {
+    context.wait("the first seconds to pass", STEADINESS_TIMEOUT * 2, |_, application| {
         let Some(application) = application else { return false };
         verdict = match &application.failure {
             _ if is_enough(application) => Steadiness::Steady,

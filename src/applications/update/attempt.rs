@@ -4,7 +4,7 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
-use crate::cluster::AppContext;
+use crate::context::AppContext;
 
 /// A marker file on this machine which says that an update has begun. It has the number of the release that was in
 /// effect then, or is empty if that is unknown. It stays unless [`Self::succeed`] is called.
@@ -15,10 +15,10 @@ pub struct Attempt(PathBuf);
 
 impl Attempt {
     /// Writes the marker, and ignores errors.
-    pub fn begin(cluster: &AppContext<'_>) -> Self {
-        let path = cluster.installation().attempt_file();
+    pub fn begin(context: &AppContext<'_>) -> Self {
+        let path = context.installation().attempt_file();
         let present =
-            cluster.history().ok().and_then(|it| Some(it.effective().next_back()?.number));
+            context.history().ok().and_then(|it| Some(it.effective().next_back()?.number));
         // A machine that has never run the application lacks the directory.
         if let Some(directory) = path.parent()
             && present.is_some()
@@ -35,8 +35,8 @@ impl Attempt {
     }
 
     /// Whether the last update on this machine has failed, while the release with the number `present` was in effect.
-    pub(crate) fn has_failed(cluster: &AppContext<'_>, present: u64) -> bool {
-        let marked = fs::read_to_string(cluster.installation().attempt_file());
+    pub(crate) fn has_failed(context: &AppContext<'_>, present: u64) -> bool {
+        let marked = fs::read_to_string(context.installation().attempt_file());
         marked.is_ok_and(|number| number.is_empty() || number == present.to_string())
     }
 }

@@ -17,9 +17,9 @@ impl Update<'_> {
         let DefinitionSource::Inspected { definition, adoption, ties } = &self.source else {
             return Ok(String::new());
         };
-        let Self { cluster, present, .. } = self;
+        let Self { context, present, .. } = self;
         let settings = adoption.settings();
-        let mut text = plan::describe_adoption(cluster, adoption, ties);
+        let mut text = plan::describe_adoption(context, adoption, ties);
         if settings.every_machine != present.options.every_machine {
             text += &plan::describe_mode(settings);
         }
@@ -28,11 +28,11 @@ impl Update<'_> {
         let mut definition = (**definition).clone();
         self.mark_if_program_replaced(&mut definition, adoption);
         let replacement = present.why_code_is_replaced(&definition, &settings.data());
-        text += &self.strategy.describe(cluster, replacement.is_some());
+        text += &self.strategy.describe(context, replacement.is_some());
         if self.strategy == Strategy::Roll {
             return Ok(text);
         }
-        check_can_save(cluster, settings)?;
+        check_can_save(context, settings)?;
         // In the first two arms, a client may have reached the failed release, so it is not taken back.
         let after_failure = match (adoption.obstacle_to_holding_clients(), replacement) {
             _ if self.request.as_started => {
@@ -52,13 +52,13 @@ impl Update<'_> {
         let _ = writeln!(
             text,
             "{} will be stopped, saved, and started with the new definition. It has {:?} to pass (--start-timeout).\n{after_failure}",
-            cluster.app_name, settings.start_timeout
+            context.app_name, settings.start_timeout
         );
         if adoption.ports().next().is_some() {
             text += "Give --force if its ports change on purpose.\n";
         }
-        if cluster.has_backup() {
-            let excluded = backup::excluded(&cluster.node.mount()?, &settings.options.directory);
+        if context.has_backup() {
+            let excluded = backup::excluded(&context.node.mount()?, &settings.options.directory);
             text += &plan::section(
                 "Never going back, because of backup.exclude",
                 excluded.iter().map(|it| it.display().to_string()),

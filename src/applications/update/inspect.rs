@@ -1,16 +1,17 @@
 //! Drafts the new definition for `app update`, from the present one, the command line and this machine.
 //!
 //! A *definition* is the stored description from which all machines run an application. Its *workload* is what runs: a
-//! Compose project, systemd units or a command.
+//! Compose project, systemd units or a command. Its *settings* are its options, resolved for this machine.
 //!
-//! [`apply_arguments`] changes the options. [`inspect`] then finds the application's directories, ports and images, as
-//! `app add` did, and returns them as an [`Adoption`]. What it cannot find out again, it takes from the present definition.
+//! [`apply_arguments`] changes the options. [`inspect`] then pulls and builds a project's images, and finds the
+//! application's directories and ports. Its result is an [`Adoption`], the same kind of plan as `app add` makes. What it
+//! cannot find out again, it takes from the present definition.
 
 use std::path::PathBuf;
 
 use super::UpdateRequest;
 use crate::add::{check_ports, settings_here};
-use crate::cluster::{AppContext, block_on};
+use crate::context::{AppContext, block_on};
 use crate::definition::{Adoption, AdoptionOptions, Definition, ProjectCopy, Pull, provide_images};
 use crate::error::Error;
 use crate::settings;
@@ -19,11 +20,11 @@ use litefs_py_guard::{Workload, check_address, list};
 
 /// Returns the present definition's options and command with the changes of the command line, as a new definition.
 pub fn apply_arguments(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     args: &UpdateRequest,
     present: &Definition,
 ) -> Result<Definition, Error> {
-    // `given` are the options as the user has typed them, without anything that was derived.
+    // These are the options as the user has typed them, without anything that was derived.
     let mut kept = present.given_options.clone();
     let mut command = present.command.clone();
     // A new workload replaces the present one entirely.
@@ -36,26 +37,26 @@ pub fn apply_arguments(
     // path. So the new options get the kept Compose files first.
     let mut new_options = args.common.given.clone();
     new_options.compose.extend(kept.compose.clone());
-    new_options.make_absolute(&cluster.config.mount.path);
+    new_options.make_absolute(&context.config.mount.path);
     let options = kept.changed(&args.unset, &new_options)?;
-    Ok(Definition::new(&cluster.config.node.name, options, command))
+    Ok(Definition::new(&context.config.node.name, options, command))
 }
 
 /// Inspects the application on this machine for the new `definition`. For a Compose project, it first pulls and builds
 /// the images.
 pub fn inspect(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     args: &UpdateRequest,
     present: &Definition,
     definition: &Definition,
 ) -> Result<Adoption, Error> {
-    let mut settings = settings_here(cluster, definition)?;
-    let present_settings = settings::from_definition(cluster, present)?;
-    check_ports(cluster, &settings, &present_settings.listen)?;
+    let mut settings = settings_here(context, definition)?;
+    let present_settings = settings::from_definition(context, present)?;
+    check_ports(context, &settings, &present_settings.listen)?;
     if settings.data() != present_settings.data() {
         let why = format!(
             "the data of {} is in {}, and --data cannot change that",
-            cluster.app_name,
+            context.app_name,
             present_settings.data().display()
         );
         return Err(Error::Usage(why));
@@ -79,10 +80,11 @@ pub fn inspect(
         }
         (Workload::Compose { invocation, .. }, _) => {
             if let Some(project) = &present.project {
-                inherit_compose_options(cluster, args, project, invocation)?;
+                inherit_compose_options(context, args, project, invocation)?;
             }
+            // An update that takes over containers which were started by hand uses their images.
             if !args.as_started {
-                let _progress = cluster.observer.step("pulling and building the images".to_owned());
+                let _progress = context.observer.step("pulling and building the images".to_owned());
                 let which = if args.pull { Pull::Newest } else { Pull::Missing };
                 block_on(provide_images(invocation, which))?;
             }
@@ -103,10 +105,10 @@ pub fn inspect(
     })
 }
 
-/// Completes `invocation`, the arguments for `docker compose`, with those of the present project, unless the command
-/// line has new ones. Fails if the user's files on this machine conflict with an earlier update.
+/// Completes `invocation`, the arguments for `docker compose`, with those of the present project. The command line can
+/// replace only the Compose files and the env files. Fails if the user's files conflict with an earlier update.
 fn inherit_compose_options(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     args: &UpdateRequest,
     present_project: &ProjectCopy,
     invocation: &mut Invocation,
@@ -114,12 +116,13 @@ fn inherit_compose_options(
     let inherited = present_project.invocation.clone().unwrap_or_default();
     let names_compose_files = args.common.has_workload();
     if !names_compose_files {
-        // The update reads the user's project directory on this machine. If the application was added on another
-        // machine, `create_editable_project` creates that directory from the installed definition.
-        let installation = cluster.installation();
+        // The update reads the user's editable files in `present_project.directory()`. A machine that lacks them gets
+        // them from its installed copy, `installation.project_directory()`, provided that the installation is complete.
+        let installation = context.installation();
         if installation.approval().is_some() {
             installation.create_editable_project()?;
         }
+        // These files were edited here, and also changed by an update from another machine.
         let conflicts = installation.conflicts();
         if !conflicts.is_empty() {
             return Err(Error::Conflict(format!(

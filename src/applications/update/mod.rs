@@ -6,8 +6,15 @@
 //! 1. [`Update::plan`] applies the command line to the present definition, and inspects the application on this machine
 //!    again. With `--definition`, it takes a stored definition instead.
 //! 2. [`Update::describe`] gives the text that the user confirms.
-//! 3. [`Update::run`] deploys the new definition. It does nothing if that equals the present one, or if `--pull` has
-//!    only brought an image that was undone before.
+//! 3. [`Update::run`] deploys the new definition, unless that brings nothing new.
+//!
+//! A [`Deployment`] goes through these phases:
+//!
+//! - **Prepare**, while the application runs. Newly replicated directories are copied to the mount, and the definition
+//!   is stored there and *offered* to the machines, which fetch its images.
+//! - **Switch.** The application is stopped, its data are saved, the copying is finished, and the new release starts.
+//!   If that fails, the cluster goes back to the earlier definition and the saved data.
+//! - **Roll**, in place of the switch. An application that runs on every machine is replaced on one after the other.
 
 mod attempt;
 mod describe;
@@ -15,8 +22,8 @@ mod inspect;
 mod rejected_images;
 mod replaced_program;
 
-use crate::cluster::AppContext;
-use crate::definition::{Adoption, Definition};
+use crate::context::AppContext;
+use crate::definition::{Adoption, Definition, Transfer};
 use crate::deployment::{Deployed, Deployment, Strategy};
 use crate::error::Error;
 use crate::neighbours::{self, Ties};
@@ -42,6 +49,7 @@ pub struct UpdateRequest {
     /// Older images and other ports are accepted.
     pub force: bool,
     /// The update takes over the containers that somebody has started on this machine.
+    // RENAME as_started -> adopts_started_containers
     pub as_started: bool,
 }
 
@@ -50,7 +58,8 @@ enum DefinitionSource {
     /// It was made by inspecting the application on this machine.
     Inspected {
         definition: Box<Definition>,
-        /// The directories, ports and images that were found, with the methods that copy new directories to the mount.
+        /// The result of the inspection, as for `app add`: the directories, ports and images that were found. Its methods
+        /// copy new directories to the mount.
         adoption: Box<Adoption>,
         /// The applications that have to run on the same machine.
         ties: Ties,
@@ -61,7 +70,7 @@ enum DefinitionSource {
 
 /// The plan of an update. Making it changes only this machine's images and its editable copy of the Compose project.
 pub struct Update<'a> {
-    cluster: &'a AppContext<'a>,
+    context: &'a AppContext<'a>,
     request: &'a UpdateRequest,
     /// The cluster's record of the definition that runs now, which is `present`.
     approval: Approval,
@@ -72,41 +81,56 @@ pub struct Update<'a> {
 
 impl<'a> Update<'a> {
     /// Makes or finds the new definition, checks it, and chooses between a stop and a rolling update.
-    pub fn plan(cluster: &'a AppContext<'a>, request: &'a UpdateRequest) -> Result<Self, Error> {
-        let (approval, present) = cluster.await_current_definition()?;
+    pub fn plan(context: &'a AppContext<'a>, request: &'a UpdateRequest) -> Result<Self, Error> {
+        let (approval, present) = context.await_current_definition()?;
         let source = if let Some(id) = &request.common.definition {
             DefinitionSource::Stored(Box::new(StoredDefinition::find(
-                cluster,
+                context,
                 &request.common,
                 id,
                 Some(&present),
             )?))
         } else {
-            let mut definition = apply_arguments(cluster, request, &present)?;
-            let adoption = inspect(cluster, request, &present, &definition)?;
-            // The running application may have written files to unreplicated paths, which the update could lose. The
-            // user has to decide about each, with `--replicate` or `--local`.
-            if let Some(status) = &cluster.application()?
-                && !request.as_started
-                && let Some((active, findings)) = status.node.as_ref().zip(status.active_findings())
-            {
-                adoption.check_decided(active, &findings.left_behind)?;
-            }
-            adoption.fill_in(&mut definition);
-            let ties =
-                neighbours::check_and_tie(cluster, &adoption, &mut definition, Some(&present))?;
-            DefinitionSource::Inspected {
-                definition: Box::new(definition),
-                adoption: Box::new(adoption),
-                ties,
-            }
+            Self::inspect_application(context, request, &present)?
         };
         let next = match &source {
             DefinitionSource::Inspected { definition, .. } => definition,
             DefinitionSource::Stored(stored) => &stored.definition,
         };
-        let strategy = Strategy::between(cluster, &present, next)?;
-        Ok(Self { cluster, request, approval, present, source, strategy })
+        let strategy = Strategy::between(context, &present, next)?;
+        Ok(Self { context, request, approval, present, source, strategy })
+    }
+
+    /// Makes the new definition from the present one, the command line, and the application on this machine.
+    fn inspect_application(
+        context: &AppContext<'_>,
+        request: &UpdateRequest,
+        present: &Definition,
+    ) -> Result<DefinitionSource, Error> {
+        let mut definition = apply_arguments(context, request, present)?;
+        let adoption = inspect(context, request, present, &definition)?;
+        // The running release may have written files to unreplicated paths, which the update could lose. The user has
+        // to decide about each, with `--replicate` or `--local`. That does not apply if the update takes over
+        // containers that were started by hand.
+        if let Some(status) = &context.application()?
+            && !request.as_started
+            && let Some(active_node) = &status.node
+            && let Some(findings) = status.active_findings()
+        {
+            adoption.check_decided(active_node, &findings.left_behind)?;
+        }
+        adoption.fill_in(&mut definition);
+        let ties = neighbours::check_conflicts_and_find_ties(
+            context,
+            &adoption,
+            &mut definition,
+            Some(present),
+        )?;
+        Ok(DefinitionSource::Inspected {
+            definition: Box::new(definition),
+            adoption: Box::new(adoption),
+            ties,
+        })
     }
 
     /// The definition from the mount, if the request names one.
@@ -125,11 +149,11 @@ impl<'a> Update<'a> {
     }
 
     fn begin_deployment(&self) -> Result<Deployment<'_>, Error> {
-        Deployment::begin(self.cluster, ReleaseKind::Update, &self.approval, &self.present)
+        Deployment::begin(self.context, ReleaseKind::Update, &self.approval, &self.present)
     }
 
     fn already_deployed(&self) -> Deployed {
-        Deployed::Nothing { why: format!("{} has this definition already", self.cluster.app_name) }
+        Deployed::Nothing { why: format!("{} has this definition already", self.context.app_name) }
     }
 
     /// Deploys a definition that was made on this machine.
@@ -138,68 +162,94 @@ impl<'a> Update<'a> {
         mut definition: Definition,
         adoption: &Adoption,
     ) -> Result<Deployed, Error> {
-        let Self { cluster, request, present, .. } = self;
         let mut deployment = self.begin_deployment()?;
-        cluster.record_app_version(&request.common.given)?;
-        let store = cluster.definition_store();
-        cluster.with_step("storing the definition", || {
-            adoption.store_project(&store, &mut definition)
-        })?;
-        self.mark_if_program_replaced(&mut definition, adoption);
-        // Encoding refuses a definition that is too large, before anything is copied.
-        store.encode(&definition)?;
-
-        if definition.is_same_as(present) || only_adds_program_hashes(&definition, present) {
-            return Ok(self.already_deployed());
-        }
-        if request.pull
-            && let Some(skipped) = self.skip_rejected_images(&definition)?
-        {
+        self.complete_definition(&mut definition, adoption)?;
+        if let Some(skipped) = self.skip_if_nothing_is_new(&definition)? {
             return Ok(skipped);
         }
 
-        // While the application still runs, copy newly replicated directories to the mount, and let the machines fetch
-        // images.
-        let transfer = adoption.begin_transfer(&mut definition, &cluster.copy_progress());
-        cluster.observer.progress("");
+        let transfer = adoption.begin_transfer(&mut definition, &self.context.copy_progress());
+        self.context.observer.clear_progress();
         let mut transfer = transfer?;
-        let id = store.write(&definition)?;
+        let id = self.context.definition_store().write(&definition)?;
         deployment.prune_history(&id)?;
         deployment.offer(&id, &definition)?;
+
+        // A release rolls only if the same directories are replicated, so it has no transfer to complete.
         if self.strategy == Strategy::Roll {
             return deployment.roll();
         }
-        // The containers that somebody has started have been working on the data already, so there is nothing to go
-        // back to.
-        if !request.as_started {
-            deployment.save_data()?;
+        self.stop_and_switch(deployment, &definition, adoption, &mut transfer)
+    }
+
+    /// Stores the files and images of a Compose project, and records whether the application's program has been
+    /// replaced on the machine. Fails if the definition is too large to be stored.
+    fn complete_definition(
+        &self,
+        definition: &mut Definition,
+        adoption: &Adoption,
+    ) -> Result<(), Error> {
+        self.context.record_app_version(&self.request.common.given)?;
+        let store = self.context.definition_store();
+        self.context
+            .with_step("storing the definition", || adoption.store_project(&store, definition))?;
+        self.mark_if_program_replaced(definition, adoption);
+        store.encode(definition)?;
+        Ok(())
+    }
+
+    /// Returns the command's result if the definition is not worth deploying. That is so if it equals the present one,
+    /// apart from the hashes of its programs that an old definition lacks, or if `--pull` has only brought an image that
+    /// was undone before.
+    fn skip_if_nothing_is_new(&self, definition: &Definition) -> Result<Option<Deployed>, Error> {
+        if definition.is_same_as(&self.present)
+            || only_adds_program_hashes(definition, &self.present)
+        {
+            return Ok(Some(self.already_deployed()));
         }
-        // Stop the application, finish the copying, and start the new release.
+        if self.request.pull { self.skip_rejected_images(definition) } else { Ok(None) }
+    }
+
+    /// Saves the data, stops the application, finishes the copying, and starts the new release.
+    fn stop_and_switch(
+        &self,
+        mut deployment: Deployment<'_>,
+        definition: &Definition,
+        adoption: &Adoption,
+        transfer: &mut Transfer,
+    ) -> Result<Deployed, Error> {
+        // Containers that were started by hand have been working on the data, so there is nothing to go back to.
+        let is_started_by_hand = self.request.as_started;
+        if !is_started_by_hand {
+            deployment.begin_saving_data()?;
+        }
         deployment.switch(|operation| {
-            // `Change` tells the cluster that the data are no longer those that the earlier release has left.
-            if adoption.has_copies() || request.as_started {
+            // Tell the cluster that the data are no longer those that the earlier release has left. Only a rollback or
+            // a restore names a time from which the new data come.
+            if adoption.has_places_to_copy() || is_started_by_hand {
                 operation.act(OperationAction::Change { from_ms: None })?;
             }
-            adoption.complete_transfer(&mut transfer, &definition, &cluster.copy_progress())?;
+            adoption.complete_transfer(transfer, definition, &self.context.copy_progress())?;
             // This clears the record of the images that have run, by which older ones would be refused.
-            if request.force {
+            if self.request.force {
                 adoption.settings().forget_images()?;
             }
             Ok(())
         })
     }
 
+    /// Deploys a definition that `--definition` has named.
     fn deploy_stored(&self, stored: &StoredDefinition) -> Result<Deployed, Error> {
-        let settings = settings::from_definition(self.cluster, &stored.definition)?;
+        let settings = settings::from_definition(self.context, &stored.definition)?;
         if stored.definition.is_same_as(&self.present) {
             return Ok(self.already_deployed());
         }
         let mut deployment = self.begin_deployment()?;
-        deployment.offer(&stored.store(self.cluster)?, &stored.definition)?;
+        deployment.offer(&stored.store(self.context)?, &stored.definition)?;
         if self.strategy == Strategy::Roll {
             return deployment.roll();
         }
-        deployment.save_data()?;
+        deployment.begin_saving_data()?;
         // The user has chosen this definition's images, so the record that would refuse older ones is cleared.
         deployment.switch(|_| Ok(settings.forget_images()?))
     }

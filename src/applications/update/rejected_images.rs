@@ -15,9 +15,9 @@ impl Update<'_> {
         &self,
         definition: &Definition,
     ) -> Result<Option<Deployed>, Error> {
-        let name = self.cluster.app_name;
-        let history = self.cluster.history()?;
-        let store = self.cluster.definition_store();
+        let name = self.context.app_name;
+        let history = self.context.history()?;
+        let store = self.context.definition_store();
         for release in rejected(&history).rev() {
             let Some(Ok(earlier)) = release.definition.as_ref().map(|id| store.read(id)) else {
                 continue;

@@ -2,7 +2,7 @@
 
 use super::{local_node, plan};
 use crate::Failure;
-use crate::backup::{TIME_HELP, read_at_for_node};
+use crate::backup::{TIME_HELP, resolve_at_for_node};
 use crate::output::print;
 use crate::run::application_name;
 use crate::target::NodeArgs;
@@ -33,7 +33,8 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<(), Failure> {
     let original = local_node::open_as_root(&args.target, &args.name)?;
     let cluster = local_node::open_as_root(&args.target, &args.new)?;
-    let at_ms = args.at.as_deref().map(|text| read_at_for_node(text, &args.target)).transpose()?;
+    let at_ms =
+        args.at.as_deref().map(|text| resolve_at_for_node(text, &args.target)).transpose()?;
     let mut clone = ClonePlan::new(&original, &cluster, at_ms, &args.wishes)?;
     plan::confirm(&clone.describe(), args.yes)?;
     let id = clone.copy()?;

@@ -28,6 +28,8 @@ use litefs_py_supervision::Job;
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// The result of a round of the guard's loop that has not failed.
 const NO_FAILURE: Result<(), String> = Ok(());
 
 /// The arguments of `app guard` and `app revert`.
@@ -64,16 +66,16 @@ pub fn cover(CoverArgs { lift }: &CoverArgs) -> Result<(), Failure> {
 /// Installs the approved definition on this machine, unless it is installed already, and returns the settings with which
 /// the guard runs it. Returns `None` if there is none to run here yet.
 fn install(target: &NodeArgs, name: &str) -> Result<Option<Settings>, Failure> {
-    let cluster = local_node::open_as_root(target, name)?;
+    let context = local_node::open_as_root(target, name)?;
     // This machine's copy of the definition, with the approval under which it was installed.
-    let installation = cluster.installation();
+    let installation = context.installation();
     let load_settings = |approval: &Approval| -> Result<Settings, Failure> {
-        let (_definition, settings) = settings::installed(&cluster, approval, &target.config)?;
+        let (_definition, settings) = settings::installed(&context, approval, &target.config)?;
         Ok(settings)
     };
 
     // The barrier waits until this node has all that is committed, including the definition's files on the mount.
-    let approval = match cluster.barrier().and_then(|_| cluster.approval()) {
+    let approval = match context.barrier().and_then(|_| context.approval()) {
         Ok(Some(approval)) => approval,
         Ok(None) => return Ok(None),
         // Without a quorum, the guard uses the definition that is installed, and so at least opens its ports. If a newer
@@ -88,15 +90,15 @@ fn install(target: &NodeArgs, name: &str) -> Result<Option<Settings>, Failure> {
 
     if installation.approval().as_ref() != Some(&approval) {
         // A new application must first work on the machine where it was added. Until then, the others wait.
-        let definition = cluster.definition_store().read(definition_id)?;
-        if cluster.must_wait_for_first_machine(&definition)? {
+        let definition = context.definition_store().read(definition_id)?;
+        if context.must_wait_for_first_machine(&definition)? {
             return Ok(None);
         }
-        // That wait also ends if the addition is undone, which withdraws the approval that was read above.
-        if cluster.approval()?.as_ref() != Some(&approval) {
+        // The check above is also false after the addition was undone, which withdraws the approval. So read that again.
+        if context.approval()?.as_ref() != Some(&approval) {
             return Ok(None);
         }
-        installation.update(&approval, &cluster.definition_store())?;
+        installation.update(&approval, &context.definition_store())?;
         tracing::info!("revision {} of {name} is installed", approval.revision);
     }
     Ok(Some(load_settings(&approval)?))
@@ -122,7 +124,7 @@ pub fn run(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
         // `process` holds what outlives each definition: the listening ports, the connection to the node and the signals.
         let mut process = open_guard_process(target, name).await?;
         process.tell_systemd();
-        // A `Job` logs the failures of a repeated task, and chooses the pause before its next round.
+        // `Job::record` logs the failure of a round, and returns the pause before the next one.
         let job = Job::new(format!("installing {name}"), IDLE_INTERVAL);
         let mut job = job.with_retry_delays(RETRY_DELAY, RETRY_DELAY);
         loop {

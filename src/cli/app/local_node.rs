@@ -50,13 +50,13 @@ pub fn open_as_root<'a>(target: &NodeArgs, name: &'a str) -> Result<AppContext<'
         return refuse("run it there, without --api");
     }
     // A failure to open is returned only at the end, so that a user who is not root is told to use sudo instead.
-    let cluster = open(target, name);
-    if let Ok(AppContext { dev: Some(dev), .. }) = &cluster {
+    let context = open(target, name);
+    if let Ok(AppContext { dev: Some(dev), .. }) = &context {
         dev.check_user()?;
     } else if target.dir.is_none() && !rustix::process::geteuid().is_root() {
         return refuse("use sudo, or name a dev cluster with --dir");
     }
-    cluster
+    context
 }
 
 impl From<Error> for Failure {

@@ -3,7 +3,7 @@
 
 use super::{local_node, plan, update};
 use crate::Failure;
-use crate::backup::read_at_for_node;
+use crate::backup::resolve_at_for_node;
 use crate::run::application_name;
 use crate::target::NodeArgs;
 use litefs_py_applications::rollback::{Destination, RollbackPlan, RollbackRequest};
@@ -36,7 +36,7 @@ pub struct Args {
 pub fn run(args: &Args) -> Result<(), Failure> {
     let cluster = local_node::open_as_root(&args.target, &args.name)?;
     let destination = match (&args.at, args.release) {
-        (Some(text), _) => Destination::Time { unix_ms: read_at_for_node(text, &args.target)? },
+        (Some(text), _) => Destination::Time { unix_ms: resolve_at_for_node(text, &args.target)? },
         (None, Some(number)) => Destination::Release(number),
         (None, None) => Destination::Previous,
     };

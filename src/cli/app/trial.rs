@@ -35,16 +35,16 @@ struct MoveResult {
 }
 
 /// Moves the application to `node`, and fails unless it gets to run there.
-async fn try_move(client: &Client, named: &AppArgs, node: &str) -> Result<(), Failure> {
+async fn try_move(client: &Client, args: &AppArgs, node: &str) -> Result<(), Failure> {
     let began = Instant::now();
-    let mut status = move_to(named, Some(node.to_owned())).await?;
-    let _progress = Progress::start(format!("waiting for {} on {node}", named.name));
+    let mut status = move_to(args, Some(node.to_owned())).await?;
+    let _progress = Progress::start(format!("waiting for {} on {node}", args.name));
     while matches!(status.state, ApplicationState::Starting | ApplicationState::Stopping)
         && began.elapsed() < MOVE_TIMEOUT
     {
         // With `after`, the node answers only when the application has changed, or after some seconds.
         status = client
-            .send(&GetApplication { name: named.name.clone(), after: Some(status.index) })
+            .send(&GetApplication { name: args.name.clone(), after: Some(status.index) })
             .await?;
     }
     if status.state == ApplicationState::Running && status.node.as_deref() == Some(node) {
@@ -112,10 +112,10 @@ async fn await_steady(client: &Client, name: &str, node: &str) -> Result<(), Fai
 }
 
 /// Runs `app test`.
-pub fn run(named: &AppArgs) -> Result<(), Failure> {
+pub fn run(args: &AppArgs) -> Result<(), Failure> {
     block_on(async {
-        let client = named.common.target.client().await?;
-        let name = &named.name;
+        let client = args.common.target.client().await?;
+        let name = &args.name;
         let status = client.send(&GetApplication { name: name.clone(), after: None }).await?;
         let unavailable = |why: String| Failure::new(Exit::Unavailable, why);
         let (ApplicationState::Running, Some(original_node)) = (status.state, status.node) else {
@@ -133,13 +133,13 @@ pub fn run(named: &AppArgs) -> Result<(), Failure> {
         let mut results = Vec::new();
         for node in status.standbys.into_iter().chain([original_node]) {
             let began = Instant::now();
-            let mut outcome = try_move(&client, named, &node).await;
+            let mut outcome = try_move(&client, args, &node).await;
             let duration = began.elapsed();
             if outcome.is_ok() {
                 outcome = await_steady(&client, name, &node).await;
             }
             let failure = outcome.err().map(|failure| failure.message);
-            if !named.common.json {
+            if !args.common.json {
                 print(&match &failure {
                     None => {
                         format!("{node}: running after {:.1} s\n", duration.as_secs_f64())
@@ -149,7 +149,7 @@ pub fn run(named: &AppArgs) -> Result<(), Failure> {
             }
             results.push(MoveResult { node, duration_ms: duration.as_millis(), failure });
         }
-        if named.common.json {
+        if args.common.json {
             print(&json(&results)?)?;
         }
         let failed: Vec<_> = results

@@ -123,11 +123,11 @@ pub fn run(args: &Args) -> Result<(), Failure> {
             check_complete(&status)
         }
         Command::Keep(named) => {
-            change_name(named, Naming::Keep, "is kept until you forget it", args.json)?;
+            keep_or_forget(named, Naming::Keep, "is kept until you forget it", args.json)?;
             let status = named.node.send_blocking(&GetStatus {})?;
             check_complete(&status)
         }
-        Command::Forget(named) => change_name(named, Naming::Forget, "is forgotten", args.json),
+        Command::Forget(named) => keep_or_forget(named, Naming::Forget, "is forgotten", args.json),
         Command::List { kept: true, source, .. } => list_kept(source, args.json),
         Command::List { path, at, source, .. } => {
             list(source, path.as_deref(), at.as_deref(), args.json)
@@ -138,7 +138,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
 
 /// Backs up now, and keeps or forgets a named restore point. `naming` is `Naming::Keep` or `Naming::Forget`, and
 /// `success_text` follows the name in the message.
-fn change_name(
+fn keep_or_forget(
     args: &NameArgs,
     naming: fn(PointName) -> Naming,
     success_text: &str,
@@ -182,12 +182,19 @@ fn check_complete(status: &Status) -> Result<(), Failure> {
 fn drill_target(source: &Source, url: &str, scratch: &Path) -> (DrillFindings, String) {
     let Source { target, catalog, .. } = source;
     // `used_blocks` lists the blocks from the restored database of the ordinary files.
-    let blocks = DrillOptions { list_blocks: &TreeCopy::used_blocks, is_exhaustive: true };
-    let only_databases = None;
+    let options = DrillOptions { list_blocks: &TreeCopy::used_blocks, is_exhaustive: true };
+    let database_filter = None;
     // Unlike a node, this command has no live copies to compare the databases with.
     let no_live_position = &|_: &DatabaseName| None;
     let findings = while_showing(format!("restoring everything from {url}"), || {
-        litefs_py_backup::drill(target, catalog, only_databases, scratch, no_live_position, blocks)
+        litefs_py_backup::drill(
+            target,
+            catalog,
+            database_filter,
+            scratch,
+            no_live_position,
+            options,
+        )
     });
     let (intact, total) = (findings.proven, catalog.live().count());
     (findings, format!("{intact} of {total} databases were restored and are intact"))

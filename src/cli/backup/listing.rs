@@ -13,7 +13,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::source::SourceArgs;
-use super::time::{OutputFormat, open_and_read_at};
+use super::time::{OutputFormat, open_and_resolve_at};
 use crate::output::{eprint_line, json, or_dash, print, size, table, utc};
 use crate::{Failure, mount_path};
 use litefs_py_backup::{BackupError, KeptState};
@@ -45,11 +45,12 @@ pub fn list(
 ) -> Result<(), Failure> {
     // `root` is the path relative to the mount, and is empty for the whole mount. `source` is the opened backup.
     let root = mount_path::within(path.unwrap_or(Path::new(".")), &args.node)?;
-    let (source, at_ms) = open_and_read_at(at, args, OutputFormat::from_json_flag(as_json))?;
+    let (source, at_ms) = open_and_resolve_at(at, args, OutputFormat::from_json_flag(as_json))?;
     // This is `Some` if the path names a database that the backup has.
     let database =
         database_name(&root).filter(|name| source.catalog.databases().contains_key(name));
-    if at_ms.is_none() && (path.is_none() || database.is_some()) {
+    let wants_timelines = at_ms.is_none() && (path.is_none() || database.is_some());
+    if wants_timelines {
         return list_timelines(
             &source,
             |name| database.as_ref().is_none_or(|only| only == name),
@@ -57,19 +58,10 @@ pub fn list(
         );
     }
 
-    // The directory entries are in an internal database, which is downloaded into this scratch directory. Its key is
+    // The directory entries are in an internal database, which is downloaded into this scratch directory. Its name is
     // random, so that no other command shares it.
     let workspace = Workspace::private(&rand::random::<u64>())?;
-    let read = |at_ms| Contents::read(&source, &workspace, &root, at_ms);
-    // If the backup has only an older state than was asked for, a restore refuses. A listing changes nothing, so it
-    // shows that state with a warning, together with the time by which it can be restored.
-    let (mut contents, older) = match read(at_ms) {
-        Err(RestoreError::Backup(BackupError::Older { time_ms, why })) => {
-            eprint_line(&format!("warning: this is an older state than was asked for: {why}"));
-            (read(Some(time_ms))?, Some(why.to_string()))
-        }
-        contents => (contents?, None),
-    };
+    let (mut contents, older) = read_contents_or_older(&source, &workspace, &root, at_ms)?;
     // The definitions of the applications are internal files, so a listing of the whole mount leaves them out.
     if root.as_os_str().is_empty() {
         contents.items.retain(|path, _| !path.starts_with(DEFINITIONS_DIRECTORY));
@@ -82,6 +74,24 @@ pub fn list(
         print(&json(&Vec::<ListedTimeline<'_>>::new())?)
     } else {
         Err(source.not_found(&root, at_ms).into())
+    }
+}
+
+/// Reads what `root` held at a time. If the backup has only an older state, a restore refuses. A listing changes
+/// nothing, so this returns that state with a warning, and with the reason as the second value.
+fn read_contents_or_older(
+    source: &Source,
+    workspace: &Workspace,
+    root: &Path,
+    at_ms: Option<i64>,
+) -> Result<(Contents, Option<String>), Failure> {
+    let read = |at_ms| Contents::read(source, workspace, root, at_ms);
+    match read(at_ms) {
+        Err(RestoreError::Backup(BackupError::Older { time_ms, why })) => {
+            eprint_line(&format!("warning: this is an older state than was asked for: {why}"));
+            Ok((read(Some(time_ms))?, Some(why.to_string())))
+        }
+        contents => Ok((contents?, None)),
     }
 }
 

@@ -21,4 +21,4 @@ mod time;
 pub use failure::{failure_of, node_error};
 pub use live_mount::LiveMount;
 pub use now::back_up_within_timeout;
-pub use time::{HELP as TIME_HELP, read_at_for_node};
+pub use time::{HELP as TIME_HELP, resolve_at_for_node};

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use super::failure::damage_lines;
 use super::failure::with_advice;
 use super::source::Secrets;
-use super::time::{self, OutputFormat, read_at};
+use super::time::{self, OutputFormat, resolve_at};
 use crate::failure::file_failure;
 use crate::output::{eprint_line, print, size, utc};
 use crate::{Exit, Failure};
@@ -101,7 +101,7 @@ impl RestoreArgs {
         let at_ms = self
             .at
             .as_deref()
-            .map(|text| read_at(text, &source, OutputFormat::Text))
+            .map(|text| resolve_at(text, &source, OutputFormat::Text))
             .transpose()?;
         let mut restore = BackupDownload::plan(&source, at_ms, config.data_dir.join("restoring"))?;
         print(&format!("The cluster begins {}\n", as_of(&restore.joint)))?;

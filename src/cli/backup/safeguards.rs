@@ -46,7 +46,7 @@ impl SourceArgs {
     pub fn mount_ancestor_permissions(&self) -> Option<Vec<Permissions>> {
         let config = self.node.running_config().ok()?;
         let is_own_backup = self
-            .is_from_absent_or(|url| config.backup.targets.iter().any(|target| target.url == url));
+            .options_apply_to(|url| config.backup.targets.iter().any(|target| target.url == url));
         // The node has no configuration file here if it is reached with `--api`, and so may be on another machine.
         let is_local = block_on(self.node.file()).ok()?.is_some();
         if !is_own_backup || !is_local || !is_mounted(&config.mount.path) {

@@ -5,6 +5,9 @@
 //! tries those of the node's configuration, the healthy ones first. The result is a [`Source`], which is an open target
 //! together with its catalog, the index of what can be restored.
 //!
+//! Most commands call [`SourceArgs::open`]. One that needs a particular state calls [`SourceArgs::open_matching`] or
+//! [`SourceArgs::open_for_time`], and one that visits each target calls [`SourceArgs::open_url`].
+//!
 //! No node has to run for that. If one does, its configuration is used in place of the file, it is asked which targets
 //! are failing, and a user who cannot read a target's files reads through it ([`NodeProxy`]).
 
@@ -54,7 +57,7 @@ struct Candidate {
     /// Whether the leader currently fails to write to it.
     is_failing: bool,
     /// Since when it has lacked changes of the cluster. `None` means that it is up to date, or that this is unknown.
-    behind_since_ms: Option<i64>,
+    outage_since_ms: Option<i64>,
 }
 
 /// The options that say where a backup is, and which node to ask about it.
@@ -76,8 +79,8 @@ impl SourceArgs {
         Self { url: None, secrets: Secrets::default(), node }
     }
 
-    /// Whether `--from` is absent, or `is_wanted` holds for its URL.
-    pub(super) fn is_from_absent_or(&self, is_wanted: impl FnOnce(&str) -> bool) -> bool {
+    /// Whether the options apply to a target: either `--from` is absent, or `is_wanted` holds for its URL.
+    pub(super) fn options_apply_to(&self, is_wanted: impl FnOnce(&str) -> bool) -> bool {
         self.url.as_deref().is_none_or(is_wanted)
     }
 
@@ -88,7 +91,7 @@ impl SourceArgs {
         let configured = backup_config.targets.into_iter().find(|target| target.url == url);
         // The secrets of the options belong to the target of `--from`. A restore from there also opens one of the
         // node's own targets, to back up what it replaces.
-        let secrets = if self.is_from_absent_or(|from_url| from_url == url) {
+        let secrets = if self.options_apply_to(|from_url| from_url == url) {
             &self.secrets
         } else {
             &Secrets { credentials: None, key_file: None }
@@ -147,8 +150,9 @@ impl SourceArgs {
     /// point. So that target is returned. Otherwise the result is `first`, the target that the caller has opened already.
     pub fn open_for_time(&self, first: Source, at_ms: i64) -> Source {
         let has_restore_point = |source: &Source| {
+            // A long-term restore point lasts for a span of time, and is referred to by the end of that span. The ordinary
+            // ones are called *moments*.
             let long_term_points = &source.catalog.summary.kept;
-            // The ordinary restore points are called *moments*.
             long_term_points.iter().any(|point| point.until_ms == at_ms)
                 || Moment::exists_at(&source.target, at_ms).unwrap_or(false)
         };
@@ -162,7 +166,7 @@ impl SourceArgs {
     }
 
     fn open_candidate(&self, candidate: &Candidate) -> Result<Source, Failure> {
-        Ok(Source { outage_since_ms: candidate.behind_since_ms, ..self.open_url(&candidate.url)? })
+        Ok(Source { outage_since_ms: candidate.outage_since_ms, ..self.open_url(&candidate.url)? })
     }
 
     /// Returns the targets to try, with the failing ones last.
@@ -173,11 +177,11 @@ impl SourceArgs {
         let candidate = |url: String| {
             let status = statuses.iter().find(|status| status.url == url);
             let behind_ms = status.map(|status| status.behind_ms).filter(|ms| *ms > 0);
-            let behind_since_ms = behind_ms.map(|ms| now_ms.saturating_sub_unsigned(ms));
+            let outage_since_ms = behind_ms.map(|ms| now_ms.saturating_sub_unsigned(ms));
             Candidate {
                 url,
                 is_failing: status.is_some_and(|status| status.failure.is_some()),
-                behind_since_ms,
+                outage_since_ms,
             }
         };
         let mut all: Vec<_> = urls.into_iter().map(candidate).collect();

@@ -26,6 +26,7 @@ mod control;
 mod layout;
 pub mod mounts;
 mod processes;
+mod readiness;
 mod supervisor;
 
 pub use layout::{Layout, Node, machine_of};

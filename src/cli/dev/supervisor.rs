@@ -16,27 +16,22 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use serde::Serialize;
 use tokio::signal::unix::SignalKind;
 use tokio::time::Instant;
 
 use super::control::{self, PendingRequest, Request};
-use super::layout::{Layout, Node, remove_if_exists, replace_file};
+use super::layout::{Layout, Node, remove_if_exists};
 use super::processes::{Agent, LoggedChild, WITNESS_NAME, Witness};
+use super::readiness::{why_not_ready, write_ready_file};
 use super::{mounts, print_message};
 use crate::runtime::listen_for;
 use crate::supervision::{FdStore, node_program};
 use crate::{Exit, Failure, file_failure};
-use litefs_py_api::requests::CheckReadiness;
-use litefs_py_api::{Address, Client, ClientError};
 use litefs_py_base::{QuorumSet, approvals};
 use litefs_py_node::{DEV_APPLICATIONS_VARIABLE, DataDirectory, Hangup};
 use litefs_py_supervision::{Child, STOP_TIMEOUT};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// How long a node may take to say whether it is ready.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait for a killed process to exit. One that takes longer is stuck in the kernel, and waiting for it would
 /// make `dev kill` or the shutdown hang too.
@@ -46,10 +41,11 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const MOUNT_HOLD_TIME: Duration = Duration::from_secs(10);
 
 /// Overrides [`MOUNT_HOLD_TIME`], in milliseconds, for tests of those errors.
-const KEEP_VARIABLE: &str = "LITEFS_PY_DEV_KEEP_MS";
+const MOUNT_HOLD_TIME_VARIABLE: &str = "LITEFS_PY_DEV_KEEP_MS";
 
-fn keep_time() -> Duration {
-    let override_ms = std::env::var(KEEP_VARIABLE).ok().and_then(|text| text.parse().ok());
+fn mount_hold_time() -> Duration {
+    let override_ms =
+        std::env::var(MOUNT_HOLD_TIME_VARIABLE).ok().and_then(|text| text.parse().ok());
     override_ms.map_or(MOUNT_HOLD_TIME, Duration::from_millis)
 }
 
@@ -85,10 +81,17 @@ impl NodeSlot<'_> {
         self.agent.as_ref().is_some_and(|agent| !agent.has_ended())
     }
 
-    /// Tells the agent to end: with SIGTERM gracefully, and with SIGUSR1 by killing its applications.
-    fn stop_agent(&self, signal: Signal) {
+    /// Tells the agent to stop its applications gracefully, and to end.
+    fn stop_applications(&self) {
         if let Some(agent) = &self.agent {
-            agent.stop(signal);
+            agent.stop(Signal::TERM);
+        }
+    }
+
+    /// Tells the agent to kill its applications, and to end.
+    fn kill_applications(&self) {
+        if let Some(agent) = &self.agent {
+            agent.stop(Signal::USR1);
         }
     }
 
@@ -115,7 +118,8 @@ pub async fn run(layout: &Layout, timeout: Duration) -> Result<(), Failure> {
     });
     let slots = slots.collect::<Result<Vec<_>, Failure>>()?;
     let witness = Witness::for_layout(layout)?;
-    let mut cluster = Cluster { layout, timeout, keep_time: keep_time(), slots, witness };
+    let mut cluster =
+        Cluster { layout, timeout, mount_hold_time: mount_hold_time(), slots, witness };
     // Clear away what an earlier run that was killed may have left.
     remove_if_exists(&layout.ready_file())?;
     detach_all(layout);
@@ -175,7 +179,7 @@ struct Cluster<'a> {
     /// How long the nodes may take to become ready.
     timeout: Duration,
     /// [`MOUNT_HOLD_TIME`], or what a test has set.
-    keep_time: Duration,
+    mount_hold_time: Duration,
     slots: Vec<NodeSlot<'a>>,
     witness: Option<Witness>,
 }
@@ -266,14 +270,14 @@ impl Cluster<'_> {
     /// nobody replicates.
     fn handle_ended_nodes(&mut self) {
         for slot in &mut self.slots {
-            if slot.ended.is_some_and(|ended| ended.elapsed() > self.keep_time) {
+            if slot.ended.is_some_and(|ended| ended.elapsed() > self.mount_hold_time) {
                 slot.fd_store.clear();
             }
             if let Some(exit) = slot.child().and_then(Child::exit)
                 && slot.ended.is_none()
             {
                 slot.ended = Some(Instant::now());
-                slot.stop_agent(Signal::USR1);
+                slot.kill_applications();
                 if slot.has_applications() {
                     // A killed application cannot exit while it waits for the mount, and would keep the port that the next
                     // node needs for it. So the mount fails at once.
@@ -316,8 +320,8 @@ impl Cluster<'_> {
                 format!("{name} has not ended though it was killed; ps shows what it waits for");
             return Err(Failure::new(Exit::TryAgain, why));
         }
-        // This kills the node's applications. Wait for them too, because a guard that is still dying would accept the
-        // connection of the next client, and then reset it.
+        // Noticing the node's end kills its applications. Wait for them too, because a guard that is still dying would
+        // accept the connection of the next client, and then reset it.
         self.handle_ended_nodes();
         let agents_ended = async {
             while self.slots.iter().any(|slot| slot.ended.is_some() && slot.is_agent_running()) {
@@ -344,7 +348,8 @@ impl Cluster<'_> {
             return Err(Failure::new(Exit::Software, "the node is not in the cluster's list"));
         };
 
-        // End the old process. If the fd store has the mount, the signal tells the node to leave that to its successor.
+        // End the old process. If the fd store has the mount, the signal is SIGUSR2, which tells the node to leave the
+        // mount to its successor. Otherwise it is SIGTERM.
         if let Some(process) = slot.child() {
             let is_mount_stored = slot.fd_store.has_mount();
             process.signal(slot.fd_store.restart_signal());
@@ -397,7 +402,7 @@ impl Cluster<'_> {
                 let name = &slot.node.name;
                 if let Some(exit) = process.child.exit() {
                     slot.ended = Some(Instant::now());
-                    slot.stop_agent(Signal::USR1);
+                    slot.kill_applications();
                     let log = slot.node.log();
                     let tail = process.tail();
                     let why = format!(
@@ -446,7 +451,7 @@ impl Cluster<'_> {
             process.signal(Signal::KILL);
         }
         for slot in &self.slots {
-            slot.stop_agent(Signal::USR1);
+            slot.kill_applications();
         }
         detach_all(self.layout);
         let all_ended = async {
@@ -464,7 +469,7 @@ impl Cluster<'_> {
     /// the nodes have ended in time.
     async fn stop_in_order(&mut self) -> bool {
         for slot in &self.slots {
-            slot.stop_agent(Signal::TERM);
+            slot.stop_applications();
         }
         if tokio::time::timeout(STOP_TIMEOUT, self.until_agents_ended()).await.is_err() {
             print_message(&format!("not all applications ended within {STOP_TIMEOUT:?}"));
@@ -498,9 +503,9 @@ impl Cluster<'_> {
 
 /// Waits for a node's process to exit, and returns false if it is stuck.
 ///
-/// If the fd store does not hold the node's mount, a killed process can hang forever in a request to that mount, which
-/// it would have to answer itself. The caller then passes `data_dir`, the node's data directory. Its lock file names the
-/// process, so `holder_is_exiting` can see that this was killed and has not exited, without waiting for the timeout.
+/// If the fd store does not hold the node's mount, a process that somebody has killed earlier may hang forever in a request
+/// to that mount, which it would have to answer itself. The caller then passes `data_dir`, the node's data directory, whose
+/// lock file names the process. If that is exiting but has not exited, this returns without waiting for the timeout.
 async fn ends_by_itself(process: &Child, data_dir: Option<&Path>) -> bool {
     let deadline = Instant::now() + STOP_TIMEOUT;
     while Instant::now() < deadline {
@@ -512,61 +517,4 @@ async fn ends_by_itself(process: &Child, data_dir: Option<&Path>) -> bool {
         }
     }
     false
-}
-
-/// Probes a node, and returns why it is not ready, or `None` if it is. Without a majority, any answer counts as ready.
-async fn why_not_ready(node: &Node, has_majority: bool) -> Option<String> {
-    let client = Client { address: Address::Tcp(node.api.to_string()), token: None };
-    match client.receive_within(&CheckReadiness { lag: None }, PROBE_TIMEOUT).await {
-        Ok(_) => None,
-        Err(ClientError::Refused { message, .. }) => has_majority.then_some(message),
-        Err(_) => Some("not up yet".to_owned()),
-    }
-}
-
-/// The content of `DIR/ready.json`. Scripts and tests wait for this file, which is written when all nodes serve.
-#[derive(Serialize)]
-struct Ready<'a> {
-    nodes: Vec<ReadyNode<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    witness: Option<ReadyWitness>,
-}
-
-#[derive(Serialize)]
-struct ReadyWitness {
-    pid: u32,
-    address: String,
-}
-
-#[derive(Serialize)]
-struct ReadyNode<'a> {
-    name: &'a str,
-    pid: u32,
-    mount: std::path::PathBuf,
-    api: String,
-}
-
-/// Writes `ready.json`. `nodes` has each node with the id of its process.
-fn write_ready_file<'a>(
-    path: &Path,
-    nodes: impl Iterator<Item = (&'a Node, u32)>,
-    witness: Option<&Witness>,
-) -> Result<(), Failure> {
-    let witness = witness.and_then(|witness| {
-        Some(ReadyWitness {
-            pid: witness.process.as_ref()?.child.pid(),
-            address: witness.address.to_string(),
-        })
-    });
-    let nodes = nodes
-        .map(|(node, pid)| ReadyNode {
-            name: &node.name,
-            pid,
-            mount: node.mount(),
-            api: format!("http://{}", node.api),
-        })
-        .collect();
-    let text = serde_json::to_string_pretty(&Ready { nodes, witness })
-        .map_err(|error| file_failure("write", path, &error))?;
-    replace_file(path, &(text + "\n"))
 }

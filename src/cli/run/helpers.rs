@@ -33,9 +33,11 @@ pub struct WatchdogArgs {
     // The soft limit of open files for the application.
     #[arg(long)]
     open_files: Option<u64>,
-    // Whether to run the application, a copy of it beside the one on the active machine, or only the command that prepares a release.
+    // What to run: the application, a further instance on a machine without the grant, or only the command that prepares
+    // a release.
     #[arg(long, value_parser = from_json::<Task>)]
     task: Task,
+    // The guard has written the description of that application's payload to a file.
     /// Run what the guard of this application has installed, instead of a command.
     #[arg(long)]
     application: Option<String>,
@@ -104,9 +106,11 @@ pub fn run_exec(ExecArgs { running }: &ExecArgs) -> Result<(), Failure> {
 pub struct PermitArgs {
     // The permit, a file that exists only while this machine has the grant.
     permit: PathBuf,
+    // Without the option, the service always needs the permit.
     /// The service needs no permit once the cluster has forgotten this application.
     #[arg(long)]
     until_forgotten: Option<String>,
+    // With this option, the command also waits for the firewall, see `await_firewall`.
     /// The service's packages must not be older than those that have run this application's data.
     #[arg(long)]
     application: Option<String>,
@@ -120,10 +124,10 @@ pub fn run_permit(args: &PermitArgs) -> Result<(), Failure> {
     if let Some(name) = &args.application {
         await_firewall(name)?;
     }
-    let why = "this service belongs to litefs-py run, and this is not its active machine; use litefs-py app";
     let may_start = guard::is_permitted(&args.permit)
         || args.until_forgotten.as_ref().is_some_and(|name| is_forgotten(&args.target, name));
     if !may_start {
+        let why = "this service belongs to litefs-py run, and this is not its active machine; use litefs-py app";
         return Err(Failure::new(Exit::NoPermission, why));
     }
     args.application.as_deref().map_or(Ok(()), record_package_versions)

@@ -144,14 +144,14 @@ fn follow(
     let _listening = local.listen()?;
     let mut is_done = false;
     while is_current() && !local.seed.has_expired() {
-        let outcome = if is_done { Ok(Step::Done) } else { advance(&local, progress) };
-        is_done = matches!(outcome, Ok(Step::Done));
+        let outcome = if is_done { Ok(StepOutcome::Done) } else { advance(&local, progress) };
+        is_done = matches!(outcome, Ok(StepOutcome::Done));
         let (status, pause) = match outcome {
-            Ok(Step::Done) => (
+            Ok(StepOutcome::Done) => (
                 format!("done: machines with this seed can join until {}", local.seed.expiry()),
                 POLL_INTERVAL,
             ),
-            Ok(Step::Continue { status }) => (status, POLL_INTERVAL),
+            Ok(StepOutcome::Continue { status }) => (status, POLL_INTERVAL),
             Err(failure) => (failure.message, RETRY_DELAY),
         };
         progress.report(&status);
@@ -190,7 +190,7 @@ fn set_up_machine(seed: &Seed, machine: &Machine) -> Result<(), Failure> {
 }
 
 /// The result of one step of the set-up.
-enum Step {
+enum StepOutcome {
     /// Nothing is left to do.
     Done,
     /// More steps follow. `status` tells the user what has happened, or what the machine waits for.
@@ -198,21 +198,21 @@ enum Step {
 }
 
 /// Takes the next step.
-fn advance(local: &LocalMachine, progress: &mut StatusLine) -> Result<Step, Failure> {
+fn advance(local: &LocalMachine, progress: &mut StatusLine) -> Result<StepOutcome, Failure> {
     if local.state().map_err(|why| Failure::new(Exit::Config, why))? == State::Blank {
         // `enter` founds or joins the cluster, which writes the node's configuration.
         if let EnterOutcome::Waiting(why) = enter(local)? {
-            return Ok(Step::Continue { status: why });
+            return Ok(StepOutcome::Continue { status: why });
         }
         systemctl(&["start", "--no-block", "litefs-py.service"]).map_err(|error| {
             Failure::new(Exit::OsError, format!("cannot start the node: {error}"))
         })?;
         let status = format!("{} has entered the cluster {}", local.name(), local.seed.cluster);
-        return Ok(Step::Continue { status });
+        return Ok(StepOutcome::Continue { status });
     }
     let status = block_on(local.status());
     let Some(status) = status.ok().filter(has_joined) else {
-        return Ok(Step::Continue {
+        return Ok(StepOutcome::Continue {
             status: "waiting until the node is ready and votes".to_owned(),
         });
     };
@@ -245,7 +245,10 @@ fn earlier_member(local: &LocalMachine) -> Result<Option<String>, Failure> {
 
 /// Adds the seed's applications that the cluster lacks, or leaves that to an [earlier member](earlier_member).
 /// A failure does not keep the other applications from being tried, and the last one is returned.
-fn add_applications(local: &LocalMachine, progress: &mut StatusLine) -> Result<Step, Failure> {
+fn add_applications(
+    local: &LocalMachine,
+    progress: &mut StatusLine,
+) -> Result<StepOutcome, Failure> {
     let missing = seeded::start_service_and_list_missing(&local.seed, &local.target)?;
     let data_dir = load_config(&local.target.config)?.data_dir;
     // A file in the data directory has the reason why each application is not added yet. The node reports those reasons
@@ -257,9 +260,9 @@ fn add_applications(local: &LocalMachine, progress: &mut StatusLine) -> Result<S
     };
     reasons.retain(|name, _| missing.iter().any(|(other, _)| *other == name));
     save_reasons(&reasons)?;
-    let Some((first, _)) = missing.first() else { return Ok(Step::Done) };
+    let Some((first, _)) = missing.first() else { return Ok(StepOutcome::Done) };
     if let Some(adder) = earlier_member(local)? {
-        return Ok(Step::Continue { status: format!("waiting for {adder} to add {first}") });
+        return Ok(StepOutcome::Continue { status: format!("waiting for {adder} to add {first}") });
     }
 
     for (name, _) in &missing {
@@ -268,7 +271,7 @@ fn add_applications(local: &LocalMachine, progress: &mut StatusLine) -> Result<S
             .or_insert_with(|| "it is in the seed, and is being added".to_owned());
     }
     save_reasons(&reasons)?;
-    let mut outcome = Ok(Step::Done);
+    let mut outcome = Ok(StepOutcome::Done);
     for (name, application) in missing {
         progress.report(&format!("adding {name}"));
         if let Err(Failure { exit, message }) =

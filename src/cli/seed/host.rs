@@ -60,9 +60,9 @@ pub struct LocalMachine {
     /// Whether this machine is founding or joining right now. It is set before a member is asked for a token. Otherwise
     /// the seed's first machine could take this one for blank, and found a second cluster.
     pub is_entering: AtomicBool,
-    /// The lock that this machine holds while `litefs-py serve` migrates the application's schema, for which it has to be
-    /// LiteFS's primary. Meanwhile it gives that role to no other machine that wants to migrate, because the next primary
-    /// would run the interrupted migration again, and apply a part of it twice.
+    /// This is locked while `litefs-py serve` migrates the application's schema, for which this machine has to stay
+    /// LiteFS's primary. If it gave that role away, the next primary would run the interrupted migration again, and apply
+    /// a part of it twice.
     pub migration_lock: Mutex<()>,
 }
 
@@ -94,7 +94,8 @@ impl LocalMachine {
     /// migrates, and if it is not the primary.
     pub async fn give_up_primary_role(&self, to: Option<&str>) -> Result<(), Failure> {
         let try_again = |why: &str| Failure::new(Exit::TryAgain, format!("{} {why}", self.name()));
-        let _role = self.migration_lock.try_lock().map_err(|_| try_again("is migrating"))?;
+        let _no_migration =
+            self.migration_lock.try_lock().map_err(|_| try_again("is migrating"))?;
         let is_litefs = load_config(&self.target.config)?.engine == EngineKind::Litefs;
         // A replica would pass the request on, and so take the role from whichever node has it.
         if !is_litefs || self.status().await?.role != Role::Primary {
@@ -125,9 +126,10 @@ impl LocalMachine {
             Some(old) => {
                 // The old member may only be out of reach for a moment. It is certainly gone if the machine at its
                 // address answers that it is joining right now.
-                let states = exchange::ask_for_states(&self.tls, [machine].into_iter()).await;
-                let is_joining = states.iter().all(|(_, state)| *state == Ok(State::Entering));
-                if old.address != machine.mesh_address() || !is_joining {
+                let answers = exchange::ask_for_states(&self.tls, [machine].into_iter()).await;
+                // There is one answer, because one machine was asked.
+                let is_entering = answers.iter().all(|(_, state)| *state == Ok(State::Entering));
+                if old.address != machine.mesh_address() || !is_entering {
                     let address = &old.address;
                     return try_again(format!(
                         "the member {name} at {address} may still exist; if it is gone, run litefs-py member remove {name}"
@@ -305,7 +307,7 @@ pub fn enter(local: &LocalMachine) -> Result<EnterOutcome, Failure> {
 }
 
 /// Asks the members for a join token, and joins through the first that gives one. If all refuse, the outcome has the
-/// first member's reason.
+/// first member's reason. `members` is not empty, because the step is `Join` only if a member has answered.
 fn join_through(
     local: &LocalMachine,
     members: &[&Machine],

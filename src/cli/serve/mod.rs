@@ -8,7 +8,7 @@
 //!    cluster.
 //! 2. It starts the node as a child process, and waits until the node has caught up with the cluster.
 //! 3. [`application`] runs the schema migration, one node at a time ([`MigrationTurn`]), and then the application.
-//!    Meanwhile, [`Monitor`] reports the container's problems to the node.
+//!    Meanwhile, [`Monitor`] watches the container, and reports what is wrong with it to the node.
 //! 4. After a signal, or when the node or the application has ended for good, it stops the application and then the node.
 //!
 //! The node replicates with the built-in engine or with LiteFS, in which only one node, the *primary*, can write.
@@ -105,7 +105,7 @@ async fn serve(args: &Args) -> Result<End, Failure> {
     let config = setup.renew_config()?;
 
     // Start the node.
-    let mut turn = MigrationTurn::new(local, &config);
+    let mut migration_turn = MigrationTurn::new(local, &config);
     let mut monitor = Monitor::new(local, &config, setup.health.clone())?;
     share_output_with(&setup.user);
     let mut node = node_program(local)?;
@@ -121,7 +121,8 @@ async fn serve(args: &Args) -> Result<End, Failure> {
     let run_application = async {
         wait_until_ready_for_application(local).await;
         // This restarts the application after a failure, and returns `Ok` only when it has exited with 0.
-        application::run(&mut application, args, config.engine, &mut turn, &phase_sender).await?;
+        application::run(&mut application, args, config.engine, &mut migration_turn, &phase_sender)
+            .await?;
         Ok(End::Exited { what: "the application", code: 0 })
     };
     let end = tokio::select! {
@@ -137,7 +138,7 @@ async fn serve(args: &Args) -> Result<End, Failure> {
     // The application stops before the node, whose mount it uses.
     application.stop(Signal::TERM, STOP_TIMEOUT).await;
     // This releases the lock of a migration that was cut short.
-    drop(turn);
+    drop(migration_turn);
     // SIGUSR1 stops the node too, but tells it that the stop is not planned.
     let signal = if matches!(end, Ok(End::Stopped)) { Signal::TERM } else { Signal::USR1 };
     node.stop(signal, STOP_TIMEOUT).await;

@@ -2,7 +2,8 @@
 //!
 //! Both need work between fork and exec, where no safe Rust can run. So each child begins as the hidden subcommand
 //! `dev-child` ([`run_child`]), which sets the parent-death signal, receives the descriptors on standard input, and
-//! then executes the real command. [`node_program`] and [`own_subcommand`] build such commands in the parent.
+//! then executes the real command. Despite its name, it is not only for `litefs-py dev`. [`node_program`] and
+//! [`own_subcommand`] build such commands in the parent.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -23,7 +24,8 @@ use litefs_py_supervision::{Program, StartError, child_command_inheriting};
 /// The environment variable that names another program to run in place of a node, for tests of the supervisors.
 const PROGRAM_VARIABLE: &str = "LITEFS_PY_DEV_NODE_PROGRAM";
 
-/// These variables from systemd are meant for this process, and not for the nodes (`sd_notify(3)`).
+/// These variables from systemd are meant for this process, and not for the nodes (`sd_notify(3)`). A node gets a
+/// `NOTIFY_SOCKET` of its own, from [`node_program`].
 const NOT_INHERITED: [&str; 4] =
     ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "JOURNAL_STREAM"];
 

@@ -66,13 +66,13 @@ impl Reader {
             }
 
             // Reading the project also finds the resources of a machine that it occupies, such as ports.
-            let project = application.read_project(
+            let project = application.prepare_for_seed(
                 |path| locate(&self.base, path),
                 &self.excluded,
                 &config.mount.path,
                 &mut room_bytes,
             );
-            self.report_error(location_of_key("compose"), project);
+            self.report_if_error(location_of_key("compose"), project);
             self.check_collisions(&application, &applications, entry_location);
             applications.insert(name, application);
         }
@@ -134,7 +134,8 @@ impl Reader {
         }
     }
 
-    /// Reports a cycle of `with`. An application that waits for one is missing from the order of starting.
+    /// Reports a cycle of `with`. An application that is in a cycle, or waits for one that is, is missing from the order
+    /// of starting.
     fn check_start_order(
         &mut self,
         applications: &BTreeMap<String, Application>,

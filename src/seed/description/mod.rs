@@ -218,7 +218,7 @@ impl Reader {
     }
 
     /// Reports the error of a result, if it has one.
-    fn report_error<T>(&mut self, at: LineAndColumn, result: Result<T, impl Display>) {
+    fn report_if_error<T>(&mut self, at: LineAndColumn, result: Result<T, impl Display>) {
         self.ok_or_report(at, result);
     }
 
@@ -244,7 +244,7 @@ impl Reader {
         check_application: CheckApplication<'_>,
     ) -> Option<Seed> {
         let cluster = described.cluster.value.clone();
-        self.report_error(location_of(&described.cluster), check_name(&cluster));
+        self.report_if_error(location_of(&described.cluster), check_name(&cluster));
         let valid_for = match described.expires {
             Some(expires) => {
                 self.ok_or_report(location_of(&expires), parse_validity(&expires.value))
@@ -279,7 +279,7 @@ impl Reader {
         };
         let mut taken: Vec<_> = machines.iter().map(address_of).collect();
         if let Some(gateway) = &described.gateway {
-            self.report_error(location_of(gateway), check_gateway(gateway.value, &machines));
+            self.report_if_error(location_of(gateway), check_gateway(gateway.value, &machines));
             let host = gateway.value.to_string();
             taken.push(TakenAddress { host, owner: "the gateway".to_owned() });
         }
@@ -338,9 +338,9 @@ impl Reader {
         let is_host_without_port =
             check_address(&format!("{}:{PORT_DEFAULT}", address.value)).is_ok();
         if !is_host_without_port {
-            self.report_error(location_of(&address), check_address(&address.value));
+            self.report_if_error(location_of(&address), check_address(&address.value));
         }
-        self.report_error(location_of(&token), token.value.parse::<Token>());
+        self.report_if_error(location_of(&token), token.value.parse::<Token>());
         Witness { address: address.value, token: token.value }
     }
 
@@ -437,7 +437,7 @@ impl Reader {
         }
         let mut machines: Vec<Machine> = Vec::new();
         for DescribedMachine { name, address, mac } in &described.value {
-            self.report_error(location_of(name), check_name(&name.value));
+            self.report_if_error(location_of(name), check_name(&name.value));
             // After an invalid address, `host` is empty, and the further checks of the address are skipped.
             let (host, prefix) = self
                 .ok_or_report(location_of(address), parse_host(&address.value))

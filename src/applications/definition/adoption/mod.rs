@@ -6,22 +6,22 @@
 //! replicated mount, as `/litefs/gitea/host/var/lib/gitea`. Such a directory or file is a *place*. The result is a
 //! *definition*, the stored description from which the *guard*, the supervisor on each machine, runs the application.
 //!
-//! [`Adoption::plan`] inspects the application and checks all that it can, without changing anything.
-//! [`Adoption::fill_in`] and [`Adoption::store_project`] then put the results into the definition. The submodules add
-//! the other methods: [`places`] decides what has to be copied, [`summary`] describes the plan to the user, and
-//! [`takeover`] copies the data and stops the application.
+//! [`Adoption::plan`] inspects the application and checks all that it can, without changing anything, and
+//! [`Adoption::fill_in`] puts the results into the definition. The submodules add the other methods: [`places`] decides
+//! what has to be copied, [`project`] handles a project's files and images, [`summary`] describes the plan to the user,
+//! and [`takeover`] copies the data and stops the application.
 
 mod places;
+mod project;
 mod summary;
 mod takeover;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::host_resources::HostResources;
-use super::observation::Observation;
+use super::observation::Inspection;
 use super::original::Original;
-use super::{CodeFingerprint, Definition, Installation, ProjectBundle, Store};
+use super::{CodeFingerprint, Definition, ProjectBundle};
 use litefs_py_guard::error::GuardError;
 use litefs_py_guard::health::first_accepting;
 use litefs_py_guard::mode::Mode;
@@ -35,8 +35,8 @@ use litefs_py_guard::tree::TreeSize;
 
 /// Upper limits for the start and stop timeouts that are taken from a systemd unit. A unit may allow any time. But a
 /// machine on which the start hangs has to give up, and systemd kills the guard itself if its stop takes 10 minutes.
-const ACTIVATION_TIME_MAX: Duration = Duration::from_mins(15);
-const DEACTIVATION_TIME_MAX: Duration = Duration::from_mins(5);
+const START_TIMEOUT_MAX: Duration = Duration::from_mins(15);
+const STOP_TIMEOUT_MAX: Duration = Duration::from_mins(5);
 
 /// What a place contains when the new definition first runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,11 +65,12 @@ pub struct AdoptionOptions {
 /// The plan for running an application under a new definition: what is replicated, what has to be copied, and what each
 /// machine needs.
 pub struct Adoption {
+    /// What the user has asked for, completed by the inspection.
     settings: Settings,
-    /// The command, units or project that the settings resolve to on this machine, with its places.
+    /// The application itself: the command, units or project that the settings name, with its places.
     payload: Payload,
-    /// What the inspection has found: processes, containers, ports, users. Its part `observed` goes into the definition.
-    observation: Observation,
+    /// Its processes and containers on this machine, and the `stored_facts` (ports, users) that go into the definition.
+    inspection: Inspection,
     /// How the application ran before an addition. It is `None` for an update.
     original: Option<Original>,
     /// The total size of the large SQLite databases that are copied.
@@ -93,45 +94,35 @@ impl Adoption {
         previous: Option<&Definition>,
         adoption_options: AdoptionOptions,
     ) -> Result<Self, GuardError> {
-        // A clone, the test copy that `app clone` makes, has the application that it was made from as its `origin`.
-        if let Some(origin) = previous.and_then(|previous| previous.origin.as_ref()) {
-            return Err(GuardError::Usage(format!(
-                "a clone cannot be updated; remove it, and clone {} again, with --image or another command",
-                origin.name
-            )));
+        if let Some(previous) = previous {
+            refuse_clone(previous)?;
+            inherit_settings(&mut settings, previous);
         }
         let is_addition = previous.is_none();
 
-        // An update inherits which places are single files, and the user of a command.
-        let previously_observed = previous.and_then(|previous| previous.observed.as_ref());
-        settings
-            .path_choices
-            .files
-            .extend(previously_observed.iter().flat_map(|observed| observed.files.clone()));
-        if matches!(settings.workload, Workload::Command(_)) && settings.user.is_none() {
-            settings.user = previous.and_then(|previous| previous.options.user.clone());
+        // Find the paths to replicate, and add them to the settings.
+        let previous_facts = previous.and_then(|previous| previous.observed.as_ref());
+        let mut inspection =
+            Inspection::find_paths(&mut settings, previous_facts, is_addition).await?;
+        if adoption_options.is_forced {
+            inspection.stored_facts.parents = Parents::default();
         }
 
-        // Inspect the application. The first half adds paths to replicate to the settings, from which the places are
-        // resolved. The second half needs those places.
-        let mut observation =
-            Observation::begin(&mut settings, previously_observed, is_addition).await?;
-        if adoption_options.is_forced {
-            // Forget the recorded owners and modes of the directories above the places, so that they are read anew.
-            observation.observed.parents = Parents::default();
-        }
-        settings.mode = Mode::Adopted(Box::new(observation.observed.clone()));
+        // Resolve the settings as a guard would, which turns those paths into places. That takes the facts found so far.
+        // The definition gets those of `inspection`, which the following steps complete.
+        settings.mode = Mode::Adopted(Box::new(inspection.stored_facts.clone()));
         let payload = Payload::resolve(&settings).await?;
-        observation.complete(&settings, &payload).await?;
+        inspection.inspect_places(&settings, &payload).await?;
+
         let original = if is_addition {
-            Some(Original::record(&payload, &observation.containers).await?)
+            Some(Original::record(&payload, &inspection.containers).await?)
         } else {
             None
         };
         let mut adoption = Self {
             settings,
             payload,
-            observation,
+            inspection,
             original,
             database_bytes: 0,
             container_layer_bytes: 0,
@@ -151,7 +142,7 @@ impl Adoption {
         }
         match &adoption.settings.workload {
             Workload::Compose { .. } => adoption.plan_project(previous, adoption_options).await?,
-            Workload::Units { .. } => adoption.check_service_has_data()?,
+            Workload::Units { .. } => adoption.report_service_without_data()?,
             Workload::Command(_) => adoption.check_command_is_stopped().await?,
         }
         let mut checkable_needs = adoption.needs();
@@ -167,63 +158,22 @@ impl Adoption {
 
     /// Lets the new version listen on other ports than the recorded ones, which then need not be free either.
     fn forget_recorded_ports(&mut self) {
-        self.observation.observed.ports.clear();
-        self.observation.observed.needs.retain(|need| !need.is_used_by_instance());
+        self.inspection.stored_facts.ports.clear();
+        self.inspection.stored_facts.needs.retain(|need| !matches!(need, Need::FreePort(_)));
     }
 
-    /// Chooses the files and the images of a Compose project, and checks them.
-    async fn plan_project(
-        &mut self,
-        previous: Option<&Definition>,
-        adoption_options: AdoptionOptions,
-    ) -> Result<(), GuardError> {
-        let Some((project, model_and_layout)) = self.payload.planned_project() else {
+    /// Handles the addition of a systemd service whose data were searched for, but not found. That is an error if the
+    /// service is stopped, and otherwise adds a note for the user.
+    fn report_service_without_data(&mut self) -> Result<(), GuardError> {
+        let Workload::Units { units, is_derived: has_searched } = &self.settings.workload else {
             return Ok(());
         };
-        let uses_container_images = self.is_addition() || adoption_options.uses_container_images;
-        let containers = &self.observation.containers;
-        if uses_container_images {
-            // The running containers have to be what the Compose files describe.
-            let (model, layout) = model_and_layout;
-            containers.check_matches_files(&project.docker, model, layout).await?;
-        }
-        let previous_project = previous.and_then(|previous| previous.project.as_ref());
-        let mut bundle = ProjectBundle::plan(
-            &project.docker,
-            model_and_layout,
-            &self.settings.path_choices,
-            uses_container_images.then_some(containers),
-            previous_project,
-            adoption_options.copies_images,
-        )
-        .await?;
-        if let Workload::Compose { invocation, .. } = &self.settings.workload {
-            bundle.store_invocation_as_given(invocation);
-        }
-        bundle.check_readable(&self.settings.name).await?;
-        if !self.is_addition() && !adoption_options.is_forced {
-            bundle.check_no_older_image(&self.settings.data())?;
-        }
-        let observed = &mut self.observation.observed;
-        if !uses_container_images {
-            bundle.drop_unpublished_ports(&mut observed.ports, previous_project);
-        }
-        // The "frozen" files are those that the containers only read, and that are stored in the definition.
-        observed.frozen.clone_from(bundle.frozen());
-        self.bundle = Some(bundle);
-        Ok(())
-    }
-
-    /// Handles an addition of systemd units whose places were to be derived from them, but for which none was found.
-    /// That is an error if the service is stopped, and otherwise a note for the user.
-    fn check_service_has_data(&mut self) -> Result<(), GuardError> {
-        let Workload::Units { units, is_derived } = &self.settings.workload else { return Ok(()) };
-        if *is_derived && self.places.is_empty() && self.is_addition() {
-            if self.observation.pids.is_empty() {
+        if *has_searched && self.places.is_empty() && self.is_addition() {
+            if self.inspection.pids.is_empty() {
                 let why = "it is not running, and does not say where it keeps its data; start it, or name that with --replicate";
                 return Err(units.main.failure(why.to_owned()));
             }
-            self.observation.notes.push(
+            self.inspection.notes.push(
                 "it has no data that can be seen; if it has some, name that with --replicate"
                     .into(),
             );
@@ -242,15 +192,15 @@ impl Adoption {
     /// Whether planning can verify that this machine meets a need, which is something that each machine has to have.
     fn can_check_now(&self, need: &Need) -> bool {
         let will_be_created = |network: &String| {
-            self.observation.observed.needs.iter().any(
-                |need| matches!(need, Need::Network { name, creation: Some(_) } if name == network),
+            self.inspection.stored_facts.needs.iter().any(
+                |other| matches!(other, Need::Network { name, creation: Some(_) } if name == network),
             )
         };
         match need {
             // A missing Docker network is created only once the user has agreed to the plan.
             Need::Network { name, .. } => !will_be_created(name),
-            // A running application occupies its own ports.
-            Need::FreePort(_) => self.is_addition() && self.observation.pids.is_empty(),
+            // The ports can be expected to be free only for a new application that does not run yet.
+            Need::FreePort(_) => self.is_addition() && self.inspection.pids.is_empty(),
             _ => true,
         }
     }
@@ -258,7 +208,7 @@ impl Adoption {
     /// What each machine has to have, such as users, free ports, devices and Docker networks.
     pub fn needs(&self) -> Vec<Need> {
         let mut needs = self.payload.needs_of_compose_files(&self.settings);
-        needs::merge(&mut needs, &self.observation.observed.needs);
+        needs::merge(&mut needs, &self.inspection.stored_facts.needs);
         needs
     }
 
@@ -277,53 +227,58 @@ impl Adoption {
             options.replicate =
                 self.places.iter().filter_map(|(place, _)| place.usual_path.clone()).collect();
         }
-        let mut observed = self.observation.observed.clone();
+        let mut facts = self.inspection.stored_facts.clone();
         if let Some(units) = self.payload.units() {
             options.unit = units.all().cloned().collect();
-            // The unit's own timeout applies only if the user has given none. 0 means that there is none to apply.
-            let seconds =
-                |given: Option<Duration>, property, time_max| match units.own_timeout(property) {
-                    Some(of_unit) if given.is_none() => of_unit.min(time_max).as_secs(),
-                    _ => 0,
-                };
-            observed.activation_seconds =
-                seconds(options.start_timeout, "TimeoutStartUSec", ACTIVATION_TIME_MAX);
-            observed.deactivation_seconds =
-                seconds(options.stop_timeout, "TimeoutStopUSec", DEACTIVATION_TIME_MAX);
+            facts.activation_seconds = inherited_seconds(
+                options.start_timeout,
+                units.own_timeout("TimeoutStartUSec"),
+                START_TIMEOUT_MAX,
+            );
+            facts.deactivation_seconds = inherited_seconds(
+                options.stop_timeout,
+                units.own_timeout("TimeoutStopUSec"),
+                STOP_TIMEOUT_MAX,
+            );
         }
-        definition.observed = Some(observed);
-        definition.code_fingerprint = Some(self.code());
+        definition.observed = Some(facts);
+        definition.code_fingerprint = Some(self.code_fingerprint());
     }
 
     /// Hashes the programs and checkouts that the application runs on this machine, and that the definition does not
     /// contain.
-    pub fn code(&self) -> CodeFingerprint {
+    pub fn code_fingerprint(&self) -> CodeFingerprint {
         CodeFingerprint::read(&self.settings, &self.payload)
-    }
-
-    /// The ports, names and paths that the application occupies on each machine. `definition` has to be
-    /// [filled in](Self::fill_in) already.
-    pub fn host_resources(&self, definition: &Definition) -> HostResources {
-        let project = self
-            .payload
-            .compose_layout
-            .as_deref()
-            .map(|(model, _)| (&model.config, model.directory()));
-        definition.host_resources_with(project)
-    }
-
-    /// Writes the archives of a project to the mount, and completes its definition.
-    pub fn store_project(
-        &self,
-        store: &Store,
-        definition: &mut Definition,
-    ) -> Result<(), GuardError> {
-        let installation = Installation::new(&self.settings.name);
-        let Some(bundle) = &self.bundle else { return Ok(()) };
-        bundle.write_to(store, &installation, definition)
     }
 
     pub fn settings(&self) -> &Settings {
         &self.settings
+    }
+}
+
+/// Fails if this is the definition of a clone, the test copy that `app clone` makes.
+fn refuse_clone(definition: &Definition) -> Result<(), GuardError> {
+    let Some(origin) = &definition.origin else { return Ok(()) };
+    Err(GuardError::Usage(format!(
+        "a clone cannot be updated; remove it, and clone {} again, with --image or another command",
+        origin.name
+    )))
+}
+
+/// Lets an update inherit which places are single files, and the user of a command.
+fn inherit_settings(settings: &mut Settings, previous: &Definition) {
+    let single_files = previous.observed.iter().flat_map(|facts| facts.files.clone());
+    settings.path_choices.files.extend(single_files);
+    if matches!(settings.workload, Workload::Command(_)) && settings.user.is_none() {
+        settings.user.clone_from(&previous.options.user);
+    }
+}
+
+/// The start or stop timeout that an application inherits from its systemd unit, as a definition stores it: in seconds,
+/// with 0 for none. It inherits none if the user has `given` one.
+fn inherited_seconds(given: Option<Duration>, of_unit: Option<Duration>, max: Duration) -> u64 {
+    match (given, of_unit) {
+        (None, Some(of_unit)) => of_unit.min(max).as_secs(),
+        _ => 0,
     }
 }

@@ -1,9 +1,13 @@
 //! Decides which data `app add` or `app update` has to copy onto the replicated mount, and checks that this is safe.
 //!
 //! A *place* is a directory or file of the application that is kept on the mount, such as `/var/lib/gitea`. Its files
-//! so far are at the path `Place::original` of this machine, or else in the writable layer of a container.
+//! so far are at its `usual_path` on this machine, or else in the writable layer of a container.
 //! [`Adoption::plan_places`] finds the [`InitialContent`] of each place. The other checks refuse a copy that does not
 //! fit on the mount, and an update that would leave data behind.
+//!
+//! An [`Adoption`] is the command's plan. Its `payload` is the application (a command, systemd units or a Compose
+//! project) with the places that it is to have, and its `inspection` is what was found on this machine. `data` is the
+//! application's directory on the mount.
 
 use super::{Adoption, InitialContent};
 use std::collections::{BTreeSet, HashSet};
@@ -13,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use crate::definition::ProjectBundle;
 use crate::definition::database_copy::is_large_database;
-use crate::definition::transfer::check_unwritten;
+use crate::definition::transfer::check_no_other_writer;
 use litefs_py_base::report::size;
 use litefs_py_guard::compose::{Container, is_mount_of_place};
 use litefs_py_guard::error::{GuardError, failed};
@@ -82,8 +86,9 @@ fn warnings_about(place: &Place, entries: &[(PathBuf, Metadata)]) -> Vec<String>
 }
 
 impl Adoption {
-    /// Fills `places` and `dropped`, and fails if a place cannot be copied safely. `previous_places` are those of the
-    /// previous definition, relative to the application's directory.
+    /// Finds the initial content of the payload's places, and which of the `previous_places` are dropped. Those are
+    /// relative to `data`. It also adds up the sizes from which the downtime is estimated, and collects warnings. Fails
+    /// if a place cannot be copied safely.
     pub(super) async fn plan_places(
         &mut self,
         previous_places: &[PathBuf],
@@ -116,7 +121,7 @@ impl Adoption {
                 let file_ids: HashSet<_> =
                     entries.iter().map(|(_, metadata)| FileId::from_metadata(metadata)).collect();
                 let unjournaled =
-                    unjournaled_databases(&self.observation.pids, |file| file_ids.contains(&file));
+                    unjournaled_databases(&self.inspection.pids, |file| file_ids.contains(&file));
                 for (relative, metadata) in &entries {
                     let path = join(source, relative);
                     check_storable(&path, metadata, source, &unjournaled)?;
@@ -125,7 +130,7 @@ impl Adoption {
                     }
                 }
                 files_to_copy.extend(file_ids);
-                self.observation.notes.extend(warnings_about(place, &entries));
+                self.inspection.notes.extend(warnings_about(place, &entries));
                 InitialContent::Copy(TreeSize::from_entries(&entries))
             } else if let Some(FilesInContainer { size, .. }) = self.files_in_container(place) {
                 self.container_layer_bytes += size.bytes;
@@ -147,7 +152,7 @@ impl Adoption {
 
         // Nothing but the application itself may write to what is copied, because only the application is stopped.
         self.check_other_containers().await?;
-        check_unwritten(&files_to_copy, &self.observation.pids)
+        check_no_other_writer(&files_to_copy, &self.inspection.pids)
     }
 
     /// For a project, fails if a container that does not belong to it can write to a place that has to be copied.
@@ -174,10 +179,11 @@ impl Adoption {
     /// the user has named that path inside the container with `--replicate`.
     pub(super) fn files_in_container(&self, place: &Place) -> Option<FilesInContainer<'_>> {
         let (_, layout) = self.payload.compose_layout.as_deref()?;
+        // `moved` lists the volumes that go to the mount.
         let volume =
             layout.moved.iter().find(|volume| volume.place.path_on_mount == place.path_on_mount)?;
         let in_container = volume.container_path()?;
-        let (container, size) = self.observation.layers.container_with(&in_container)?;
+        let (container, size) = self.inspection.layers.container_with(&in_container)?;
         if !self.settings.path_choices.in_containers.contains(&in_container) {
             return None;
         }

@@ -1,9 +1,13 @@
-//! Describes an [`Adoption`], the plan of `app add` or `app update`, to the user: how long the application will be
-//! down, which of its paths are not replicated, on which ports it listens, and where its old files remain.
+//! Answers the questions about an [`Adoption`], the plan of `app add` or `app update`, from which the text for the user
+//! is made: how long the application will be down, what is not replicated, on which ports it listens, where its old
+//! files remain, and how far the cluster can protect it.
 //!
-//! A *place* is a directory or file of the application that is kept on the replicated mount. The *definition* is the
-//! stored description from which the *guard*, the supervisor on each machine, runs the application. A *project* is a
-//! Docker Compose project, whose `layout` says of each volume whether it is `moved` to the mount or stays `local`.
+//! The plan's `payload` is the application: a command, systemd units or a Docker Compose *project*. A project has a
+//! `layout`, which says of each volume whether it is `moved` to the replicated mount or stays `local`. The plan's
+//! `inspection` is what was found on this machine, of which the `stored_facts` are kept for all machines.
+//!
+//! A *place* is a directory or file of the application that is kept on the mount. The *definition* is the stored
+//! description from which the *guard*, the supervisor on each machine, runs the application.
 
 use super::{Adoption, InitialContent};
 use std::collections::BTreeSet;
@@ -11,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::definition::{Installation, ProjectBundle};
+use litefs_py_guard::compose::Layout;
 use litefs_py_guard::holding;
 use litefs_py_guard::places::Place;
 use litefs_py_guard::usual_paths::UsualPaths;
@@ -36,9 +41,14 @@ impl Adoption {
         INSTALLATION_TIME + Duration::from_secs(seconds)
     }
 
+    /// The layout of a project, and `None` for any other application.
+    fn layout(&self) -> Option<&Layout> {
+        self.payload.compose_layout.as_deref().map(|(_model, layout)| layout)
+    }
+
     /// The paths that are not replicated, so that each machine has its own.
     fn local_paths(&self) -> BTreeSet<PathBuf> {
-        if let Some((_, layout)) = self.payload.compose_layout.as_deref()
+        if let Some(layout) = self.layout()
             && let Some(bundle) = &self.bundle
         {
             // A project's unreplicated volumes, apart from those whose files are stored in the definition.
@@ -54,7 +64,7 @@ impl Adoption {
             .path_choices
             .local
             .iter()
-            .chain(&self.observation.local_paths)
+            .chain(&self.inspection.local_paths)
             .cloned()
             .collect()
     }
@@ -62,18 +72,18 @@ impl Adoption {
     /// Lists [`Self::local_paths`] for the user, together with what stays in the containers' writable layers.
     pub fn local_names(&self) -> impl Iterator<Item = String> {
         let paths = self.local_paths().into_iter().map(|path| path.display().to_string());
-        paths.chain(self.observation.local_in_containers.iter().cloned())
+        paths.chain(self.inspection.local_in_containers.iter().cloned())
     }
 
     /// The unreplicated directories in which the application has no file yet. The guard reports files that appear there.
     pub fn watched(&self) -> impl Iterator<Item = &Path> {
-        self.observation.observed.watched.iter().map(PathBuf::as_path)
+        self.inspection.stored_facts.watched.iter().map(PathBuf::as_path)
     }
 
     /// Each service of a project, or the main unit, with a list of the ports on which it has to listen.
     pub fn ports(&self) -> impl Iterator<Item = (&str, String)> {
         let listening =
-            self.observation.observed.ports.iter().filter(|(_, ports)| !ports.is_empty());
+            self.inspection.stored_facts.ports.iter().filter(|(_, ports)| !ports.is_empty());
         listening.map(|(service, ports)| {
             // The ports of units are all recorded under the empty name.
             let name = match self.payload.units() {
@@ -111,21 +121,16 @@ impl Adoption {
 
     /// The remarks for the user that planning has collected.
     pub fn notes(&self) -> impl Iterator<Item = &String> {
-        let of_project = self
-            .payload
-            .compose_layout
-            .as_deref()
-            .into_iter()
-            .flat_map(|(_, layout)| &layout.notes);
+        let of_project = self.layout().into_iter().flat_map(|layout| &layout.notes);
         of_project
             .chain(self.bundle.iter().flat_map(ProjectBundle::notes))
-            .chain(&self.observation.notes)
+            .chain(&self.inspection.notes)
     }
 
     /// Whether the application can run other code although its definition stays the same. A command or a service always
     /// can. A project can if it binds a directory, replicated or local, whose files are not stored in the definition.
     pub fn has_outside_code(&self) -> bool {
-        let Some((_, layout)) = self.payload.compose_layout.as_deref() else { return true };
+        let Some(layout) = self.layout() else { return true };
         layout.moved.iter().any(|volume| volume.entry.bind_source().is_some())
             || self.local_paths().iter().any(|path| path.is_absolute() && path.is_dir())
     }
@@ -133,7 +138,7 @@ impl Adoption {
     /// Why this machine could not make all clients wait until a new release has passed its first health check, or `None`
     /// if it can. The guard holds clients back with a firewall, which does not cover Unix sockets.
     pub fn obstacle_to_holding_clients(&self) -> Option<&'static str> {
-        let observed = Some(&self.observation.observed);
+        let observed = Some(&self.inspection.stored_facts);
         if let Some(why) = holding::obstacle(&self.settings, &self.payload, observed) {
             Some(why)
         } else if holding::shared_socket(&self.payload).is_some() {

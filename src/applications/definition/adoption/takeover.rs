@@ -1,13 +1,15 @@
 //! Carries out an [`Adoption`], the plan of `app add` (an *addition*) or `app update`: copies the application's
-//! *places*, its data directories and files, onto the replicated mount, and stops it on the way.
+//! *places*, its data directories and files, into its directory on the replicated mount.
 //!
-//! The *original* is the application as it ran before an addition. The command calls these in turn:
+//! The *original* is the application as it ran before an addition: systemd units, a Compose project or a plain command.
+//! An addition calls the methods in the order of this file, and an update only the two that transfer. A place is copied
+//! in one of three ways:
 //!
-//! 1. [`Adoption::undo_plan`] says how to go back if an addition fails.
-//! 2. [`Adoption::begin_transfer`] copies the places while the application still runs. Their files are only read.
-//! 3. [`Adoption::stop_original`] stops the original, and [`Adoption::complete_transfer`] copies the rest.
-//! 4. The *guard*, the cluster's supervisor, starts the application, and [`Adoption::first_difference`] compares it with
-//!    the original.
+//! | Its files were, at the time of the plan | It is copied |
+//! |---|---|
+//! | at its `usual_path` on this machine, such as `/var/lib/gitea` | by a [`Transfer`], mostly before the application stops |
+//! | nowhere yet | after the stop, if some have appeared at that path |
+//! | in the writable layer of a container | after the stop, out of a snapshot of that container ([`KeptContainer`]) |
 
 use super::places::FilesInContainer;
 use super::{Adoption, InitialContent};
@@ -34,12 +36,13 @@ impl Adoption {
     }
 
     /// Whether any place has to be copied from this machine.
-    pub fn has_copies(&self) -> bool {
+    pub fn has_places_to_copy(&self) -> bool {
         !self.places_to_copy().is_empty()
     }
 
-    /// Returns how to undo the addition. Call it before the transfer begins. `release` is the addition's number in the
-    /// application's history. `revision` counts the changes of the approved definition under this name before it.
+    /// Returns how to undo the addition. Call it before the transfer begins. The undoing finds out how far the addition
+    /// has got from `release`, its number in the application's history, and from `revision`, a counter that the cluster
+    /// increments when it approves the new definition.
     pub fn undo_plan(&self, release: u64, revision: u64) -> UndoPlan {
         let data = self.settings.data();
         UndoPlan {
@@ -56,7 +59,7 @@ impl Adoption {
         }
     }
 
-    /// Copies the data while the application still runs.
+    /// Copies most of the data while the application still runs. Its files are only read.
     pub fn begin_transfer(
         &self,
         definition: &mut Definition,
@@ -64,25 +67,26 @@ impl Adoption {
     ) -> Result<Transfer, GuardError> {
         let data = self.settings.data();
         self.payload.create_directory(&data).map_err(failed("create", &data))?;
+        // Until an added application first starts, a marker file in its directory says that this node's copy is incomplete.
         let kind = if self.is_addition() && !self.places.is_empty() {
-            TransferKind::Marked { node: &self.settings.node }
+            TransferKind::WithMarker { node: &self.settings.node }
         } else {
-            TransferKind::Unmarked
+            TransferKind::WithoutMarker
         };
         let transfer = Transfer::begin(&data, &self.places_to_copy(), kind, progress)?;
         // The names of the files' owners are recorded, so that other machines can map them to their own uids and gids.
         // That is not done for a Compose project, because the ids in a container's files are the container's own.
-        if let Some(observed) = definition.observed.as_mut()
+        if let Some(facts) = definition.observed.as_mut()
             && self.payload.project().is_none()
         {
             let (uids, gids): (BTreeSet<_>, BTreeSet<_>) = transfer.owners().unzip();
-            observed.users.extend(Accounts::users().names_of(uids));
-            observed.groups.extend(Accounts::groups().names_of(gids));
+            facts.users.extend(Accounts::users().names_of(uids));
+            facts.groups.extend(Accounts::groups().names_of(gids));
         }
         Ok(transfer)
     }
 
-    /// Stops the units or the project that ran before the addition. The user stops a command.
+    /// Stops the original's units or containers. A plain command has been stopped by the user.
     pub fn stop_original(&self) -> Result<(), GuardError> {
         let Some(original) = &self.original else { return Ok(()) };
         original
@@ -90,7 +94,7 @@ impl Adoption {
             .map_err(GuardError::system("stop the application"))
     }
 
-    /// The copies that [`Self::stop_original`] has made of the containers with files outside their volumes.
+    /// The snapshots that [`Self::stop_original`] has made of the containers with files outside their volumes.
     pub(super) fn kept_containers(&self) -> &[KeptContainer] {
         self.original.as_ref().map_or(&[], Original::kept)
     }
@@ -102,72 +106,84 @@ impl Adoption {
         definition: &Definition,
         progress: Progress<'_>,
     ) -> Result<(), GuardError> {
-        let data = self.settings.data();
-
-        // The files on the mount may still have the uids and gids that their owners have on another machine, while the
-        // new copies have this machine's. Renumber the former, so that the whole directory has one numbering.
-        if let Some(observed) = &definition.observed
-            && !observed.users.is_empty()
-            && !self.places.is_empty()
-        {
-            // An update that copies nothing, on a machine where the application does not run, must leave the owners
-            // alone: the application may be using the files on another machine.
-            let is_running_here = !self.observation.pids.is_empty();
-            if self.has_copies() || self.is_addition() || is_running_here {
-                owners::adopt(&data, observed, &transfer.copies())
-                    .map_err(failed("change the owners in", &data))?;
-            }
-        }
-
-        // A place that had no files on this machine at the time of the plan may have got some since, even while the
-        // application stopped.
-        for (place, _) in
-            self.places.iter().filter(|(_, content)| *content == InitialContent::Empty)
-        {
-            if let Some(source) = place.usual_path.as_ref().filter(|path| path.exists()) {
-                copy_all(&place.label, source, &data.join(&place.path_on_mount), progress)?;
-            }
-        }
+        self.renumber_owners(transfer, definition)?;
+        self.copy_new_files(progress)?;
         for place in self.places_to_copy() {
-            self.copy_from_container(place, progress)?;
+            // A place with a path on this machine is part of the transfer.
+            if let Some(files) = self.files_in_container(place)
+                && place.usual_path.is_none()
+            {
+                self.copy_from_container(place, &files, progress)?;
+            }
         }
         transfer.complete(progress)
     }
 
-    /// Copies a place out of the writable layer of a container. Does nothing if its files are not there.
-    fn copy_from_container(&self, place: &Place, progress: Progress<'_>) -> Result<(), GuardError> {
-        let Some(FilesInContainer { container, directory, .. }) = self.files_in_container(place)
-        else {
-            return Ok(());
-        };
-        if place.usual_path.is_some() {
+    /// Gives the files that were on the mount already the uids and gids that their owners have on this machine, which
+    /// the newly copied files have. They may still have those of another machine.
+    fn renumber_owners(
+        &self,
+        transfer: &Transfer,
+        definition: &Definition,
+    ) -> Result<(), GuardError> {
+        let Some(facts) = &definition.observed else { return Ok(()) };
+        let has_owned_files = !facts.users.is_empty() && !self.places.is_empty();
+        // Otherwise the application may be using the files on another machine, so their owners have to stay.
+        let will_use_them_here =
+            self.has_places_to_copy() || self.is_addition() || !self.inspection.pids.is_empty();
+        if !has_owned_files || !will_use_them_here {
             return Ok(());
         }
+        let data = self.settings.data();
+        let skipped = transfer.copies();
+        owners::adopt(&data, facts, &skipped).map_err(failed("change the owners in", &data))
+    }
+
+    /// Copies the places that had no files at the time of the plan, and have got some since, perhaps during the stop.
+    fn copy_new_files(&self, progress: Progress<'_>) -> Result<(), GuardError> {
+        let data = self.settings.data();
+        for (place, content) in &self.places {
+            if *content == InitialContent::Empty
+                && let Some(source) = &place.usual_path
+                && source.exists()
+            {
+                copy_all(&place.label, source, &data.join(&place.path_on_mount), progress)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies a place out of the writable layer of a container.
+    fn copy_from_container(
+        &self,
+        place: &Place,
+        FilesInContainer { container, directory, .. }: &FilesInContainer<'_>,
+        progress: Progress<'_>,
+    ) -> Result<(), GuardError> {
         let target = self.settings.data().join(&place.path_on_mount);
         let scratch = Installation::new(&self.settings.name).scratch_directory();
-        let copy = || {
-            // The files are read from a copy of the container. An addition has made that copy at the stop, and an update
-            // makes it here. `docker cp` would fail on the guarded container itself, because one of its bind mounts is a
-            // file that the guard provides only while the application may run here.
+        let extract_and_copy = || {
+            // An addition has made the snapshot at the stop, and an update makes it here. `docker cp` would fail on the
+            // container itself, because it binds a file that exists only while the cluster lets it run on this machine.
             let existing =
-                self.kept_containers().iter().find(|copy| copy.original == container.name());
-            let kept = match existing {
-                Some(copy) => copy.clone(),
+                self.kept_containers().iter().find(|kept| kept.original == container.name());
+            let snapshot = match existing {
+                Some(snapshot) => snapshot.clone(),
                 None => KeptContainer::keep(container, Vec::new())?,
             };
             remove_all(&target)?;
-            copy_all(&place.label, &kept.extract(&directory, &scratch)?, &target, progress)
+            copy_all(&place.label, &snapshot.extract(directory, &scratch)?, &target, progress)
                 .map_err(std::io::Error::other)
         };
-        with_scratch(&scratch, copy).map_err(failed("copy", &directory))
+        with_scratch(&scratch, extract_and_copy).map_err(failed("copy", directory))
     }
 
-    /// Describes the first difference between the guarded application that runs here and the original, if there is one.
+    /// Once the cluster has started the application here, describes its first difference from the original, if any.
     pub async fn first_difference(&self) -> Result<Option<String>, GuardError> {
         let Some(original) = &self.original else { return Ok(None) };
-        let observation = &self.observation;
-        original
-            .first_difference(&observation.observed.hostnames, &observation.decided_container_paths)
-            .await
+        let hostnames = &self.inspection.stored_facts.hostnames;
+        // The user has said what becomes of the files at these paths in the containers.
+        let exempt_paths = &self.inspection.decided_container_paths;
+        original.first_difference(hostnames, exempt_paths).await
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The files that containers mount but only read, such as `nginx.conf`, are called *frozen*: an edit reaches the
 //! containers only with `app update`. Others, such as `compose.yaml` and the build contexts, are stored so that any
-//! machine can make updates. Directories with data are left out, because they are replicated instead.
+//! machine can make updates. Directories with data, the *places*, are left out, because they are replicated instead.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,10 +20,10 @@ use litefs_py_guard::tree::TreeSize;
 use litefs_py_guard::usual_paths::ASIDE_SUFFIX;
 
 /// The limit for the total size of the frozen files.
-const FILES_BYTES_MAX: u64 = 256 << 20;
+const FROZEN_BYTES_MAX: u64 = 256 << 20;
 
 /// The limit for the total size of the build contexts.
-const SOURCES_BYTES_MAX: u64 = 64 << 20;
+const BUILD_CONTEXT_BYTES_MAX: u64 = 64 << 20;
 
 /// A file at the top of the project that no container reads is stored only up to this size.
 const TOP_FILE_BYTES_MAX: u64 = 1 << 20;
@@ -31,7 +31,7 @@ const TOP_FILE_BYTES_MAX: u64 = 1 << 20;
 /// The size of an entry's header in a tar archive.
 const TAR_HEADER_BYTES: u64 = 512;
 
-/// The paths of a project, sorted by what becomes of them. They are relative to its directory, unless noted.
+/// The paths of a project, classified by what becomes of them. They are relative to its directory, unless noted.
 pub(super) struct ProjectFiles {
     /// The paths that go into the archive.
     archived: BTreeSet<PathBuf>,
@@ -46,8 +46,8 @@ pub(super) struct ProjectFiles {
 }
 
 impl ProjectFiles {
-    /// Sorts the paths of the project that Compose has resolved to `model`. `layout` says which of its volumes are
-    /// replicated, and `choices` has the user's `--local`. Fails if the frozen files are too large.
+    /// Classifies the paths of the project that Compose has resolved to `model`. `layout.local` are its mounts that are
+    /// not replicated, and `choices` has the user's `--local`. Fails if the frozen files are too large.
     pub fn choose(model: &Model, layout: &Layout, choices: &Choices) -> Result<Self, GuardError> {
         let directory = model.directory();
         let relative = |path: &Path| Some(path.strip_prefix(directory).ok()?.to_owned());
@@ -95,11 +95,11 @@ impl ProjectFiles {
             })
             .collect();
         if let Some((_, largest)) = sizes.iter().max()
-            && sizes.iter().map(|(bytes, _)| bytes).sum::<u64>() > FILES_BYTES_MAX
+            && sizes.iter().map(|(bytes, _)| bytes).sum::<u64>() > FROZEN_BYTES_MAX
         {
             return Err(GuardError::Input(format!(
                 "the project's read-only files have more than {}; give --replicate {1} or --local {1}",
-                size(FILES_BYTES_MAX),
+                size(FROZEN_BYTES_MAX),
                 largest.display()
             )));
         }
@@ -122,26 +122,11 @@ impl ProjectFiles {
                     .is_some_and(|name| name.to_string_lossy().contains(ASIDE_SUFFIX))
         };
 
-        // The small files at the top. Of the symbolic links, only `.env` is followed.
-        let is_small_file = |path: &PathBuf| {
-            (!path.is_symlink() || path.ends_with(".env"))
-                && path.metadata().is_ok_and(|metadata| {
-                    metadata.is_file() && metadata.len() <= TOP_FILE_BYTES_MAX
-                })
-        };
-        let top = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-        let mut files: Vec<_> =
-            top.filter(|path| !is_skipped(path)).filter(is_small_file).collect();
-
-        // The files that Compose is given, and those to which they refer, as with `include` and `extends`.
-        let Invocation { files: compose_files, env_files, .. } = &model.invocation;
-        files.extend(compose_files.iter().chain(env_files).cloned());
-        if let Ok(parsed) = reader::read(&model.invocation) {
-            files.extend(parsed.files);
-        }
+        let mut files = small_top_files(directory, &is_skipped);
+        files.extend(compose_inputs(&model.invocation));
 
         // The build contexts, each as a whole or not at all. One that is not an absolute path is a URL.
-        let mut room_bytes = SOURCES_BYTES_MAX;
+        let mut room_bytes = BUILD_CONTEXT_BYTES_MAX;
         for (name, service) in &model.config.services {
             let context = service.build.as_ref().map(|build| build.context.path());
             let Some(context) = context.filter(|context| context.is_absolute()) else { continue };
@@ -187,8 +172,8 @@ impl ProjectFiles {
             "--directory",
         ]);
         tar.arg(model.directory()).args(["--anchored", "--no-wildcards"]);
-        // A stored directory may contain replicated data or the guard's link. The empty path would exclude
-        // everything.
+        // A stored directory may contain replicated data, or the link to the supervisor's override file. If the whole
+        // project is replicated, its relative path is empty. That would exclude everything, and so is skipped.
         let link = guard_link(model);
         let link_name = link.iter().filter_map(|link| Some(Path::new(link.file_name()?)));
         let excluded = self.replicated.iter().map(PathBuf::as_path).chain(link_name);
@@ -212,6 +197,27 @@ impl ProjectFiles {
         std::thread::spawn(move || writer.write_all(&names));
         store_output(store, tar)
     }
+}
+
+/// The small files at the top of the project. Of the symbolic links, only `.env` is followed.
+fn small_top_files(directory: &Path, is_skipped: &dyn Fn(&Path) -> bool) -> Vec<PathBuf> {
+    let is_small_file = |path: &PathBuf| {
+        (!path.is_symlink() || path.ends_with(".env"))
+            && path
+                .metadata()
+                .is_ok_and(|metadata| metadata.is_file() && metadata.len() <= TOP_FILE_BYTES_MAX)
+    };
+    let top = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    top.filter(|path| !is_skipped(path)).filter(is_small_file).collect()
+}
+
+/// The files that Compose is given, and those to which they refer, as with `include` and `extends`.
+fn compose_inputs(invocation: &Invocation) -> Vec<PathBuf> {
+    let mut files: Vec<_> = invocation.files.iter().chain(&invocation.env_files).cloned().collect();
+    if let Ok(parsed) = reader::read(invocation) {
+        files.extend(parsed.files);
+    }
+    files
 }
 
 /// The path of the symbolic link, such as `compose.override.yaml`, that the guard (the application's supervisor) puts

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use serde_json::Value;
 
 use crate::definition::Store;
-use crate::definition::content::{ImageArchive, PinnedImage, ProjectCopy};
 use crate::definition::installation::Installation;
+use crate::definition::project_copy::{ImageArchive, PinnedImage, ProjectCopy};
 use litefs_py_guard::compose::config::Config;
 use litefs_py_guard::compose::images::Image;
 use litefs_py_guard::compose::{Docker, Invocation, Model, ProjectContainers};
@@ -62,9 +62,13 @@ pub async fn provide_images(given: &Invocation, which: Pull) -> Result<(), Guard
     Ok(())
 }
 
-/// The services whose build context is a URL, which is any that is not an absolute path, or a directory of this machine.
+/// The services that this machine can build, because their build context is a URL or a directory that it has.
 fn services_to_build(config: &Config) -> Vec<&String> {
-    let is_available = |context: PathBuf| context.is_relative() || context.is_dir();
+    let is_available = |context: PathBuf| {
+        // Compose has made all local paths absolute.
+        let is_url = context.is_relative();
+        is_url || context.is_dir()
+    };
     let services = config.services.iter().filter(|(_, service)| {
         service.build.as_ref().is_some_and(|build| is_available(build.context.path()))
     });
@@ -79,14 +83,14 @@ fn services_to_pull(config: &Config) -> Vec<&String> {
     config.services.keys().filter(|name| !built_images.contains(&config.image(name))).collect()
 }
 
-/// Finds the image of each service, by its name in the Compose file. It is pinned already if a public registry has it,
-/// or the `previous` version of the project. With `copies_images`, no registry is used.
+/// Finds the image of each service. The result's keys are the image names in the Compose file, such as `shop:latest`.
+/// With `exports_all`, no registry is used.
 pub(super) async fn choose_images(
     docker: &Docker,
     config: &Config,
     containers: Option<&ProjectContainers>,
     previous: Option<&ProjectCopy>,
-    copies_images: bool,
+    exports_all: bool,
 ) -> Result<BTreeMap<String, ChosenImage>, GuardError> {
     let mut chosen = BTreeMap::new();
     for service in config.services.keys() {
@@ -98,34 +102,42 @@ pub(super) async fn choose_images(
             container.filter(|container| container.is_running() || container.is_guarded());
         let name_or_id = container.map_or(&name, |container| &container.image);
         let Some(image) = Image::find(docker, name_or_id).await? else { continue };
-        // Several services may name one image. A later service replaces the choice only with a container's image.
+        // Several services may name one image. The first decides, unless a later one has a container with a known image.
         let is_found_by_name = *name_or_id == name;
         if is_found_by_name && chosen.contains_key(&name) {
             continue;
         }
-
-        // If the previous version has the same image, reuse its digest or its archive.
-        let mut pinned = None;
-        for earlier in previous.iter().flat_map(|previous| &previous.images) {
-            let earlier_image = Image::find(docker, &earlier.reference).await?;
-            if earlier_image.is_some_and(|earlier_image| earlier_image.id == image.id) {
-                pinned = Some(PinnedImage { name: name.clone(), ..earlier.clone() });
-            }
-        }
-        if copies_images {
-            // A digest needs a registry, so only an archive will do.
-            pinned = pinned.filter(|pinned| pinned.archive.is_some());
-        } else if pinned.is_none() {
-            let digest = public_digest(docker, &image).await;
-            pinned = digest.map(|reference| PinnedImage {
-                name: name.clone(),
-                reference,
-                archive: None,
-            });
-        }
+        let pinned = pin(docker, &name, &image, previous, exports_all).await?;
         chosen.insert(name, ChosenImage { image, pinned });
     }
     Ok(chosen)
+}
+
+/// Pins an image without exporting it: as the `previous` version of the project did if that has the same image, or else
+/// by its digest in a public registry. Returns `None` if it has to be exported.
+async fn pin(
+    docker: &Docker,
+    name: &str,
+    image: &Image,
+    previous: Option<&ProjectCopy>,
+    exports_all: bool,
+) -> Result<Option<PinnedImage>, GuardError> {
+    let mut pinned = None;
+    for earlier in previous.iter().flat_map(|previous| &previous.images) {
+        let earlier_image = Image::find(docker, &earlier.reference).await?;
+        if earlier_image.is_some_and(|earlier_image| earlier_image.id == image.id) {
+            pinned = Some(PinnedImage { name: name.to_owned(), ..earlier.clone() });
+        }
+    }
+    if exports_all {
+        // A digest needs a registry, so only an archive will do.
+        return Ok(pinned.filter(|pinned| pinned.archive.is_some()));
+    }
+    if pinned.is_some() {
+        return Ok(pinned);
+    }
+    let digest = public_digest(docker, image).await;
+    Ok(digest.map(|reference| PinnedImage { name: name.to_owned(), reference, archive: None }))
 }
 
 /// The digest of an image, if a registry serves it without a login.

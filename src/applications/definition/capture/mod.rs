@@ -4,10 +4,13 @@
 //! `app add` and `app update` call [`ProjectBundle::plan`] to choose what is taken, and [`ProjectBundle::write_to`] to
 //! put it into the [`Store`] on the replicated mount. There are three parts:
 //!
-//! - The project's files go into a tar archive, see [`files`].
-//! - Each image is *pinned* to one exact version, see [`images`].
-//! - The *model* is the output of `docker compose config`. It is *relocated*: a path such as `/home/ann/shop/nginx.conf`
-//!   is changed to point into the directory where each machine unpacks the archive.
+//! - The project's [`files`] go into a tar archive. Those that the containers mount, but only read, are called *frozen*.
+//! - Each of the [`images`] is *pinned* to one exact version.
+//! - The *model* is the output of `docker compose config`. Its `config` is stored as JSON, and is *relocated* for that: a
+//!   path such as `/home/ann/shop/nginx.conf` is changed to point into the directory where each machine unpacks the archive.
+//!
+//! For an update, the bundle is also compared with what has run before, to refuse older images and to drop ports that are
+//! not published any more.
 
 mod files;
 mod images;
@@ -21,8 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::content::{PinnedImage, ProjectCopy};
 use super::installation::Installation;
+use super::project_copy::{PinnedImage, ProjectCopy};
 use super::{Definition, Store};
 use litefs_py_base::durable;
 use litefs_py_guard::compose::config::{Config, Text};
@@ -36,7 +39,8 @@ use litefs_py_guard::places::Choices;
 /// The files and images of a Compose project that will go into a definition. Planning it changes nothing.
 pub struct ProjectBundle {
     model: Model,
-    /// The options of `docker compose` (files, profiles, project name) with which later updates read the project.
+    /// The options of `docker compose` (files, profiles, project name) with which later updates read the project. They
+    /// are the model's, until the caller of [`Self::plan`] sets the user's with [`Self::store_invocation_as_given`].
     stored_invocation: Invocation,
     files: ProjectFiles,
     /// The images, by their names in the user's Compose file.
@@ -49,18 +53,18 @@ impl ProjectBundle {
     /// `layout` says which volumes are replicated, and `choices` has the user's `--local` and `--replicate`. The images
     /// are those of the `containers`, or else those that the Compose file's names stand for on this machine.
     /// `previous` is the project of the definition that an update replaces, whose pinned images are reused. With
-    /// `copies_images`, all images are exported, so that no machine needs a registry.
+    /// `exports_all`, all images are exported, so that no machine needs a registry.
     pub(super) async fn plan(
         docker: &Docker,
         (model, layout): &(Model, Layout),
         choices: &Choices,
         containers: Option<&ProjectContainers>,
         previous: Option<&ProjectCopy>,
-        copies_images: bool,
+        exports_all: bool,
     ) -> Result<Self, GuardError> {
         let files = ProjectFiles::choose(model, layout, choices)?;
         let images =
-            choose_images(docker, &model.config, containers, previous, copies_images).await?;
+            choose_images(docker, &model.config, containers, previous, exports_all).await?;
         Ok(Self {
             model: model.clone(),
             stored_invocation: model.invocation.clone(),
@@ -94,11 +98,12 @@ impl ProjectBundle {
         &self.model.invocation
     }
 
+    /// Remarks for the user about files that could not be stored.
     pub(super) fn notes(&self) -> &[String] {
         &self.files.notes
     }
 
-    /// Whether the stored model has this absolute path in the unpacked copy of the project. That holds for all of the
+    /// Whether this absolute path is rewritten to point into the unpacked copy of the project. That holds for all of the
     /// project's directory, except the mounted paths that each machine keeps for itself.
     pub fn is_relocated(&self, path: &Path) -> bool {
         path.starts_with(self.model.directory())

@@ -1,16 +1,17 @@
 //! Sets up a Compose project that leaves the cluster (`app remove --copy-to DIR`) to run from `DIR`, the *destination*.
 //!
-//! The destination gets the project's stored files, a copy of each *place* (a volume or directory that was kept on the
-//! replicated mount), and an override file that mounts those copies. Paths move like this:
+//! The cluster has run the project from the *installed* directory, a copy of the user's files, and has kept its data
+//! directories and volumes, the *places*, on the replicated mount. The destination gets all of that:
 //!
-//! | What | Before | In the destination |
+//! | What | Comes from | Example in the destination |
 //! |---|---|---|
-//! | A Compose file | `compose.yaml` in the user's first directory, `project.directory()` | `compose.yaml` |
-//! | A read-only bind | `nginx.conf` in the *installed* directory, from which the cluster ran it | `nginx.conf` |
-//! | The place `./data` | `project/data` on the mount | `data` |
-//! | The volume `db` | `volumes/db` on the mount | `replicated/volumes/db` |
+//! | The user's files | the archive from which they were installed | `compose.yaml`, `nginx.conf` |
+//! | A place inside the project | `project/data` on the mount | `data` |
+//! | Any other place | `volumes/db` on the mount | `replicated/volumes/db` |
+//!
+//! The user's Compose files stay unchanged. An *override file* makes the containers mount these copies.
 
-use super::{Handback, MARKER};
+use super::{Handback, MARKER as INCOMPLETE_COPY_MARKER};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -27,8 +28,9 @@ use litefs_py_guard::tree::{join, remove_all};
 const VOLUMES_DIRECTORY: &str = "replicated";
 
 impl Handback {
-    /// Unpacks the stored `project`, copies its data beside it, and returns the command that starts it. `model` is the
-    /// configuration that the cluster has run, and `layout` says which of its volumes were replicated.
+    /// Fills the destination, and returns the command that starts the project there. `project` has the stored files
+    /// and images. `model.config` is the configuration that the cluster has run, and `layout` says which of its mounts
+    /// are replicated.
     pub(super) fn copy_project(
         &self,
         project: &ProjectCopy,
@@ -38,12 +40,13 @@ impl Handback {
         progress: Progress<'_>,
     ) -> Result<String, GuardError> {
         store.unpack(project, &self.destination)?;
-        self.copy_volumes(progress)?;
+        self.copy_project_places(progress)?;
         tag_images(project);
+
         let mut overrides = layout.override_file(|place: &Place| self.target_of(place));
         project.name().clone_into(&mut overrides.name);
         let installed = Installation::new(&self.settings.name).project_directory();
-        self.add_unreplicated_binds(&mut overrides, model, layout, &installed);
+        self.add_unreplicated_binds(&mut overrides, &model.config, layout, &installed);
         self.add_hostnames(&mut overrides);
         self.write_compose_files(project, &installed, overrides)
     }
@@ -57,15 +60,15 @@ impl Handback {
         }
     }
 
-    fn copy_volumes(&self, progress: Progress<'_>) -> Result<(), GuardError> {
+    /// Copies each place from the mount to the destination.
+    fn copy_project_places(&self, progress: Progress<'_>) -> Result<(), GuardError> {
         for place in &self.payload.places {
             let target = self.target_of(place);
             let source = self.settings.data().join(&place.path_on_mount);
             if source.exists() {
-                // Empty the target. If the whole project directory is replicated, it has the files that were just
-                // unpacked.
+                // If the whole project directory is a place, its copy replaces the files that were just unpacked.
                 let entries = fs::read_dir(&target).into_iter().flatten().flatten();
-                for entry in entries.filter(|entry| entry.file_name() != MARKER) {
+                for entry in entries.filter(|entry| entry.file_name() != INCOMPLETE_COPY_MARKER) {
                     remove_all(&entry.path()).map_err(failed("remove", &entry.path()))?;
                 }
                 copy_all(&place.path_on_mount.to_string_lossy(), &source, &target, progress)?;
@@ -77,16 +80,17 @@ impl Handback {
     }
 
     /// Repeats the unreplicated binds with absolute paths, because a relative path in the user's file may lead elsewhere
-    /// from the destination.
+    /// from the destination. [`remove_redundant_binds`] later drops those for which that is not so.
     fn add_unreplicated_binds(
         &self,
         overrides: &mut Config,
-        model: &Model,
+        config: &Config,
         layout: &Layout,
         installed: &Path,
     ) {
-        for (name, entry) in model.config.mounts() {
-            let Some(source) = entry.bind_source().filter(|source| layout.local.contains(source))
+        let unreplicated = &layout.local;
+        for (name, entry) in config.mounts() {
+            let Some(source) = entry.bind_source().filter(|source| unreplicated.contains(source))
             else {
                 continue;
             };
@@ -100,9 +104,8 @@ impl Handback {
 
     /// Lets the containers keep the host names that were recorded when the application was added.
     fn add_hostnames(&self, overrides: &mut Config) {
-        for (name, hostname) in
-            self.settings.mode.observation().iter().flat_map(|observed| &observed.hostnames)
-        {
+        let Some(recorded) = self.settings.mode.observation() else { return };
+        for (name, hostname) in &recorded.hostnames {
             overrides.services.entry(name.clone()).or_default().hostname = Some(hostname.clone());
         }
     }
@@ -114,35 +117,42 @@ impl Handback {
         installed: &Path,
         mut overrides: Config,
     ) -> Result<String, GuardError> {
-        let mut invocation = self.users_invocation(project);
-        // A path such as `compose.override.yaml`, which Compose loads by itself, so that the command needs no `--file`.
-        let mut default_override_path =
+        let invocation = self.invocation_of_user(project);
+        // This is a path such as `compose.override.yaml`, which Compose loads by itself, if the user has no such file.
+        let default_override_path =
             if let [only_file] = &invocation.files[..] { override_link(only_file) } else { None };
 
-        if let Ok(printed) = tool::output(invocation.command().args(["config", "--format=json"])) {
-            remove_redundant_binds(
-                &mut overrides,
-                &serde_json::from_str(&printed).unwrap_or_default(),
-            );
-        } else {
+        let Ok(printed) = tool::output(invocation.command().args(["config", "--format=json"]))
+        else {
             // Compose cannot read the user's files, as when they refer to files that were not stored.
-            invocation = self.write_resolved_file(project, installed)?;
-            default_override_path = None;
-        }
+            let resolved = self.write_resolved_file(project, installed)?;
+            return self.write_listed_override(resolved, &overrides);
+        };
+        let user_config = serde_json::from_str(&printed).unwrap_or_default();
+        remove_redundant_binds(&mut overrides, &user_config);
 
-        let lists_files = default_override_path.is_none();
-        let override_path = default_override_path
-            .unwrap_or_else(|| self.destination.join("compose.replicated.yaml"));
-        // If the project's directory is replicated as a whole, the copy has a symbolic link here, to the override of the
-        // cluster's supervisor. Writing must not follow it.
-        let _ = fs::remove_file(&override_path);
-        write(&override_path, serde_json::to_string_pretty(&overrides).unwrap_or_default() + "\n")?;
-        invocation.files.push(override_path);
-        Ok(up_command(&self.destination, &invocation, lists_files))
+        let Some(path) = default_override_path else {
+            return self.write_listed_override(invocation, &overrides);
+        };
+        write_override(&path, &overrides)?;
+        Ok(up_command(&self.destination, &invocation, &[]))
+    }
+
+    /// Writes an override file that Compose does not find by itself, and returns a command that lists all files.
+    fn write_listed_override(
+        &self,
+        mut invocation: Invocation,
+        overrides: &Config,
+    ) -> Result<String, GuardError> {
+        let path = self.destination.join("compose.replicated.yaml");
+        write_override(&path, overrides)?;
+        invocation.files.push(path);
+        Ok(up_command(&self.destination, &invocation, &invocation.files))
     }
 
     /// The options with which the user has called Compose, but with the files that were unpacked in the destination.
-    fn users_invocation(&self, project: &ProjectCopy) -> Invocation {
+    fn invocation_of_user(&self, project: &ProjectCopy) -> Invocation {
+        // `project.directory()` is the directory from which the user has added the project.
         let in_destination = |file: &PathBuf| {
             self.destination.join(file.strip_prefix(project.directory()).unwrap_or(file))
         };
@@ -156,8 +166,8 @@ impl Handback {
         }
     }
 
-    /// Writes the configuration that the cluster has run, with its paths changed to the destination. Returns the options
-    /// with which Compose reads it.
+    /// Writes the configuration that the cluster has run, which `project.model` has as JSON, with its paths changed to
+    /// the destination. Returns the options with which Compose reads it.
     fn write_resolved_file(
         &self,
         project: &ProjectCopy,
@@ -171,6 +181,13 @@ impl Handback {
         write(&resolved, text)?;
         Ok(Invocation::from_files(vec![resolved], Vec::new()))
     }
+}
+
+fn write_override(path: &Path, overrides: &Config) -> Result<(), GuardError> {
+    // If the project's directory is replicated as a whole, the copy has a symbolic link here, to the override of the
+    // cluster's supervisor. Writing must not follow it.
+    let _ = fs::remove_file(path);
+    write(path, serde_json::to_string_pretty(overrides).unwrap_or_default() + "\n")
 }
 
 fn write(path: &Path, text: String) -> Result<(), GuardError> {
@@ -202,12 +219,11 @@ fn remove_redundant_binds(overrides: &mut Config, user_config: &Config) {
     }
 }
 
-/// The `docker compose up` command for an invocation, to be run in `directory`. With `lists_files`, it lists the Compose
-/// files, and otherwise Compose finds them by itself.
-fn up_command(directory: &Path, invocation: &Invocation, lists_files: bool) -> String {
+/// The `docker compose up` command for an invocation, to be run in `directory`. Without `listed_files`, Compose finds
+/// its files by itself.
+fn up_command(directory: &Path, invocation: &Invocation, listed_files: &[PathBuf]) -> String {
     let word = |file: &PathBuf| shell_word(file.strip_prefix(directory).unwrap_or(file));
-    let named_files = if lists_files { &invocation.files[..] } else { &[] };
-    let files = named_files.iter().map(|file| format!(" --file {}", word(file)));
+    let files = listed_files.iter().map(|file| format!(" --file {}", word(file)));
     let env_files = invocation.env_files.iter().map(|file| format!(" --env-file {}", word(file)));
     let profiles = invocation
         .profiles

@@ -4,8 +4,8 @@
 //! into `DIR`, the *destination*. [`Handback::plan`] checks the destination, and [`Handback::copy`] does the rest while
 //! the application is stopped:
 //!
-//! - A service or a command also gets the data at the *usual paths* where it expects them, such as `/var/lib/gitea`. In
-//!   a [`Place`], that path is the field `original`. The machine's outdated files there are renamed.
+//! - A service or a command also gets the data at the *usual paths* where it expects them, such as `/var/lib/gitea`.
+//!   The machine's outdated files there are renamed.
 //! - A Compose project is set up to run from the destination, see [`compose`].
 
 mod compose;
@@ -46,6 +46,7 @@ impl Handback {
         };
         let payload = Payload::resolve(&settings).await?;
         let mut usual_paths = payload.places.iter().filter_map(|place| place.usual_path.as_ref());
+        // A clone is a test copy of another application, which owns the usual paths.
         let is_clone = settings.mode.origin().is_some();
         if is_clone {
             let why = format!(
@@ -70,6 +71,7 @@ impl Handback {
     }
 
     /// The places whose usual paths get the present data, each with that path. A Compose project has none.
+    // RENAME replaced -> places_with_usual_paths
     pub fn replaced(&self) -> impl Iterator<Item = (&Place, &PathBuf)> {
         let places = if self.payload.project().is_none() { &self.payload.places[..] } else { &[] };
         places.iter().filter_map(|place| Some((place, place.usual_path.as_ref()?)))
@@ -100,27 +102,30 @@ impl Handback {
     /// enables and starts the service, or `None` if the application is a command.
     fn copy_places(&self, progress: Progress<'_>) -> Result<Option<String>, GuardError> {
         let data = self.settings.data();
-        // If the owners' names were recorded, give the files the uids and gids that these names have on this machine.
-        if let Some(observed) = self.payload.observation_with_owners() {
-            owners::adopt(&data, observed, &[]).map_err(failed("change the owners in", &data))?;
+        // If the owners' names were recorded, first give the files on the mount the uids and gids that these names have
+        // on this machine. The copies inherit them.
+        if let Some(recorded) = self.payload.observation_with_owners() {
+            let skipped_paths = &[];
+            owners::adopt(&data, recorded, skipped_paths)
+                .map_err(failed("change the owners in", &data))?;
         }
         copy_all(&self.settings.name, &data, &self.destination, progress)?;
         // Unmount what the cluster has mounted at the usual paths. Outdated files that it has renamed are not put back.
-        if let Some(installation) = &self.payload.takeover_directory {
-            usual_paths::give_back(installation, OwnFiles::LeaveAside)?;
+        if let Some(local_directory) = &self.payload.takeover_directory {
+            usual_paths::give_back(local_directory, OwnFiles::LeaveAside)?;
         }
         for (place, usual_path) in self.replaced() {
             free_usual_path(usual_path)?;
             let copy = self.destination.join(&place.path_on_mount);
             if copy.exists() {
                 copy_all(&place.label, &copy, usual_path, progress)?;
-                // Without recorded owners, the files go to the units' user. The call takes where the files are, and
-                // where the units see them, which is the same here.
+                // Without recorded owners, the files go to the units' user.
                 if let Some(units) = self.payload.units()
                     && self.payload.observation_with_owners().is_none()
                 {
+                    let path_seen_by_units = usual_path;
                     units
-                        .chown_to_service_user(usual_path, usual_path)
+                        .chown_to_service_user(usual_path, path_seen_by_units)
                         .map_err(failed("change the owner of", usual_path))?;
                 }
             }
@@ -137,12 +142,17 @@ fn free_usual_path(usual_path: &Path) -> Result<(), GuardError> {
     let is_empty_file =
         usual_path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0);
     if is_empty_file {
-        remove_all(usual_path).map_err(failed("remove", usual_path))?;
-    } else if usual_path.exists() && fs::remove_dir(usual_path).is_err() {
-        fs::rename(usual_path, free_name_beside(usual_path))
-            .map_err(failed("rename", usual_path))?;
+        return remove_all(usual_path).map_err(failed("remove", usual_path));
     }
-    Ok(())
+    if !usual_path.exists() {
+        return Ok(());
+    }
+    // This removes only an empty directory.
+    let is_removed = fs::remove_dir(usual_path).is_ok();
+    if is_removed {
+        return Ok(());
+    }
+    fs::rename(usual_path, free_name_beside(usual_path)).map_err(failed("rename", usual_path))
 }
 
 /// Marks the destination as incomplete, and removes what an interrupted attempt has left there. Fails if it has any other

@@ -6,17 +6,19 @@
 //! project, the container images, and a systemd service for the *guard*, the process that supervises the application.
 //!
 //! [`Installation::update`] does the installing and the removing, and [`Installation::start_guard`] starts the service.
-//! [`paths`] names the installation's files, and [`project`] installs a Compose project.
+//! [`paths`] names the installation's files, [`project`] installs a Compose project, and [`images`] fetches its images.
+//! Each image is recorded in the directory, so that it can be removed later.
 //!
-//! An application normally takes over the *usual paths* at which it expects its data, such as `/var/lib/gitea`. A
-//! *clone*, which is a test copy of another application, does not.
+//! An application normally takes over the *usual paths* at which it expects its data, such as `/var/lib/gitea`, and
+//! [`Installation::cover`] blocks them while it runs elsewhere. A *clone*, which is a test copy of another application,
+//! does not take them over.
 
+mod images;
 mod paths;
 mod project;
 
 pub(super) use self::paths::{KEPT_CONTAINERS_EXTENSION, UNDO_DIRECTORY};
 
-use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -40,7 +42,7 @@ use litefs_py_guard::usual_paths::{self, OwnFiles, UsualPaths};
 pub const SERVICE: &str = "litefs-py-apps.service";
 
 /// The directory for the units of the guards.
-const UNITS: &str = "/run/systemd/system";
+const GUARD_UNIT_DIRECTORY: &str = "/run/systemd/system";
 const DEFINITION_FILE: &str = "definition.json";
 /// The approval that is installed. It is emptied first and written last, so it names only a complete installation.
 const APPROVAL_FILE: &str = "approval.json";
@@ -111,6 +113,7 @@ impl Installation {
         if let Ok(old) = self.definition() {
             self.clean_up_after(&old, Some(&new))?;
         }
+        // A clone does not, and neither does a definition of the oldest format.
         let takes_usual_paths = new.mode().policy().replaces_original;
         if !takes_usual_paths {
             self.give_back_usual_paths()?;
@@ -121,7 +124,7 @@ impl Installation {
     /// Stops the guard, and removes all that the installation has set up on this machine.
     fn remove(&self) -> Result<(), GuardError> {
         if self.has_service && self.unit_file().exists() {
-            systemctl(&["stop", "--", &self.unit()])
+            systemctl(&["stop", "--", &self.guard_unit()])
                 .map_err(GuardError::system("stop the guard"))?;
         }
 
@@ -130,7 +133,7 @@ impl Installation {
             // The user keeps the images that were pulled from a registry, and the tags from the Compose file.
             let pulled = old.images().filter(|image| image.archive.is_none());
             let pulled = pulled.map(|image| image.reference.clone()).collect();
-            local_images::forget_tags(&old, &self.directory)?;
+            local_images::forget_names(&old, &self.directory)?;
             self.remove_images_except(pulled)?;
         }
         self.give_back_usual_paths()?;
@@ -143,7 +146,7 @@ impl Installation {
             .map_err(GuardError::system("remove the application"))?;
         if let Some(new) = new {
             // Make tags such as `shop:latest` point to the new images.
-            local_images::move_tags(old, new);
+            local_images::move_names(old, new);
         }
         // Only recorded images are ever removed, so the record must have the old ones before their definition is gone.
         local_images::record(old, &self.directory)
@@ -222,7 +225,7 @@ impl Installation {
         let name = &self.name;
         let program = quote_unit_argument(program);
         let config = quote_unit_argument(config);
-        // The guard gets this process's `PATH`. `quoted` and `word` escape a value for a unit file.
+        // The guard gets this process's `PATH`.
         let search_path = std::env::var("PATH").unwrap_or_default();
         let environment = quote_unit_setting(format!("PATH={search_path}").as_ref());
         let text = format!(
@@ -236,8 +239,9 @@ impl Installation {
         let start = || {
             write_unit_file(&self.unit_file(), &text)?;
             // This runs `daemon-reload`, unless systemd has the present version of the file.
-            Unit(self.unit()).reload_unless_loaded(&self.unit())?;
-            systemctl(&["start", "--no-block", "--", &self.unit()]).map(drop)
+            let guard_unit = self.guard_unit();
+            Unit(guard_unit.clone()).reload_unless_loaded(/* file_name */ &guard_unit)?;
+            systemctl(&["start", "--no-block", "--", &guard_unit]).map(drop)
         };
         start().map_err(GuardError::system("start the guard"))
     }
@@ -258,34 +262,5 @@ impl Installation {
         if units_of(&definition).is_some() {
             paths.lift_covers();
         }
-    }
-
-    /// Fetches the images of a definition that is not installed yet.
-    pub fn fetch_images_of(
-        &self,
-        definition: &Definition,
-        store: &Store,
-    ) -> Result<(), GuardError> {
-        local_images::fetch(definition, store, &self.directory)
-    }
-
-    /// Fetches the images that this machine lacks, and removes those that no release in the store has any more.
-    pub fn fetch_images(&self, store: &Store) -> Result<(), GuardError> {
-        let definition = self.definition()?;
-        local_images::fetch(&definition, store, &self.directory)?;
-        // If the store cannot be read, it is unknown which images are still needed, so all stay.
-        let Some(mut kept) = store.image_references() else { return Ok(()) };
-        kept.extend(definition.images().map(|image| image.reference.clone()));
-        self.remove_images_except(kept)
-    }
-
-    /// Removes this installation's images, except those in `kept` and those that another installation uses, as a clone
-    /// does.
-    fn remove_images_except(&self, mut kept: BTreeSet<String>) -> Result<(), GuardError> {
-        let others = Self::all().into_iter().filter(|other| other.name != self.name);
-        for other in others.filter_map(|other| other.definition().ok()) {
-            kept.extend(other.images().map(|image| image.reference.clone()));
-        }
-        local_images::remove_except(&kept, &self.directory)
     }
 }

@@ -1,6 +1,6 @@
 //! Names the files that an [`Installation`], an application's local directory, has inside and beside that directory.
 
-use super::{Installation, UNITS};
+use super::{GUARD_UNIT_DIRECTORY, Installation};
 use std::fs::DirBuilder;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
@@ -79,12 +79,12 @@ impl Installation {
     }
 
     /// The name of the guard's systemd service.
-    pub fn unit(&self) -> String {
+    pub fn guard_unit(&self) -> String {
         format!("litefs-py-app-{}.service", self.name)
     }
 
     pub(super) fn unit_file(&self) -> PathBuf {
-        Path::new(UNITS).join(self.unit())
+        Path::new(GUARD_UNIT_DIRECTORY).join(self.guard_unit())
     }
 }
 

@@ -12,7 +12,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::definition::mirror::copy_attributes;
+use crate::definition::mirror::copy_owner_mode_and_time;
 use crate::definition::{Definition, Store};
 use litefs_py_guard::compose::PROJECT_DIRECTORY;
 use litefs_py_guard::compose::frozen::is_same;
@@ -36,24 +36,23 @@ impl Installation {
         let Some(project) = &definition.project else { return remove_tree(&installed) };
         store.unpack(project, &new)?;
 
-        // Create the directories above the project and its data, with the owners and modes of the first machine.
-        if let Some(observed) = definition.mode().adopted() {
-            observed.create_parents()?;
+        let editable = project.directory();
+        // Create the directories above the project and its data, with the owners and modes that they have on the machine
+        // where the application was added.
+        if let Some(recorded) = definition.mode().adopted() {
+            recorded.create_parents()?;
         }
-        // A test clone has no editable directory, and one that is replicated as a whole is up to date anyway.
+        // Only an application that replaces the user's own has an editable directory, so a test copy from `app clone` has
+        // none. A directory that is replicated as a whole is up to date anyway.
         let has_editable_directory = definition.mode().policy().replaces_original;
         let is_replicated =
             definition.places.iter().any(|place| place == Path::new(PROJECT_DIRECTORY));
         if has_editable_directory && !is_replicated {
             // The guard runs its own copy, so a failure here is no error. It counts as a conflict of the whole
             // directory.
-            let merged =
-                merge_project(project.directory(), Some(&installed), &new, &self.conflicts());
+            let merged = merge_project(editable, Some(&installed), &new, &self.conflicts());
             let conflicts = merged.unwrap_or_else(|error| {
-                tracing::warn!(
-                    "cannot update the project in {}: {error}",
-                    project.directory().display()
-                );
+                tracing::warn!("cannot update the project in {}: {error}", editable.display());
                 [PathBuf::from(".")].into()
             });
             self.store_conflicts(&conflicts).map_err(failed("write to", &self.directory))?;
@@ -98,7 +97,8 @@ impl Installation {
     }
 }
 
-/// The regular files and the directories below `directory`, which may be missing.
+/// The regular files and the directories in `directory`, by relative path. The empty path is `directory` itself. There
+/// are none if that is missing.
 fn files_in(directory: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
     let mut entries = unless_removed(walk(directory))?.unwrap_or_default();
     entries.retain(|(_, metadata)| metadata.is_file() || metadata.is_dir());
@@ -111,7 +111,7 @@ fn files_in(directory: &Path) -> io::Result<Vec<(PathBuf, fs::Metadata)>> {
 /// This is a three-way merge of whole files, between the directories `editable`, `old` and `new`. Missing files are
 /// created, and files that the user has not edited since `old` get the content of `new`. Returns the *conflicts*, the
 /// files that both the user and the new version have changed, and leaves those alone. One of the `earlier_conflicts`
-/// stays a conflict until the user's file equals the old or the new version.
+/// stays a conflict until the user's file equals the old or the new version. Files that `new` lacks stay.
 /// `old` is `None`, or missing, at the first installation.
 fn merge_project(
     editable: &Path,
@@ -119,53 +119,76 @@ fn merge_project(
     new: &Path,
     earlier_conflicts: &BTreeSet<PathBuf>,
 ) -> io::Result<BTreeSet<PathBuf>> {
-    // Find the conflicts. `is_same` compares the content of two files, and is false if one is missing.
     let entries = files_in(new)?;
-    let equals_old =
-        |file: &Path, relative: &Path| old.is_some_and(|old| is_same(file, &old.join(relative)));
-    let is_conflict = |relative: &Path| {
-        let user_file = editable.join(relative);
-        let new_file = new.join(relative);
-        let is_edited = user_file.symlink_metadata().is_ok()
-            && !is_same(&user_file, &new_file)
-            && !equals_old(&user_file, relative);
-        is_edited && (earlier_conflicts.contains(relative) || !equals_old(&new_file, relative))
-    };
+    let versions = Versions { editable, old, new };
     let files =
         entries.iter().filter(|(_, metadata)| metadata.is_file()).map(|(relative, _)| relative);
-    let conflicts: BTreeSet<_> = files.filter(|relative| is_conflict(relative)).cloned().collect();
+    let conflicts: BTreeSet<_> = files
+        .filter(|relative| versions.is_conflict(relative, earlier_conflicts))
+        .cloned()
+        .collect();
     // A conflict at the first installation suggests that the directory belongs to another project, so nothing is
     // written.
     if !conflicts.is_empty() && !old.is_some_and(Path::exists) {
         return Ok(conflicts);
     }
-
-    // On the first machine, the parents' modes may be all that keeps other users from the project's secrets.
-    create_private_parent(editable)?;
-    // A symbolic link in the user's directory must not lead a write out of it.
-    let real_editable = resolve(editable).unwrap_or_default();
-    let is_inside = |path: &Path| {
-        path.parent().and_then(resolve).is_some_and(|parent| parent.starts_with(&real_editable))
-    };
-    for (relative, metadata) in &entries {
-        let user_path = litefs_py_guard::tree::join(editable, relative);
-        let is_missing = user_path.symlink_metadata().is_err();
-        let is_unedited_and_outdated =
-            || equals_old(&user_path, relative) && !is_same(&user_path, &new.join(relative));
-        let is_top = relative.as_os_str().is_empty();
-        if metadata.is_dir() && is_missing && (is_top || is_inside(&user_path)) {
-            fs::create_dir(&user_path)?;
-            copy_attributes(metadata, &user_path)?;
-        } else if metadata.is_file()
-            && is_inside(&user_path)
-            && (is_missing || is_unedited_and_outdated())
-        {
-            unless_removed(fs::remove_file(&user_path))?;
-            fs::copy(new.join(relative), &user_path)?;
-            copy_attributes(metadata, &user_path)?;
-        }
-    }
+    versions.apply_changes(&entries)?;
     Ok(conflicts)
+}
+
+/// The three directories of [`merge_project`].
+struct Versions<'a> {
+    editable: &'a Path,
+    old: Option<&'a Path>,
+    new: &'a Path,
+}
+
+impl Versions<'_> {
+    /// Whether `file` has the content of the old version's file at `relative`. It is false if either is missing.
+    fn equals_old(&self, file: &Path, relative: &Path) -> bool {
+        self.old.is_some_and(|old| is_same(file, &old.join(relative)))
+    }
+
+    fn is_conflict(&self, relative: &Path, earlier_conflicts: &BTreeSet<PathBuf>) -> bool {
+        let user_file = self.editable.join(relative);
+        let new_file = self.new.join(relative);
+        let is_edited = user_file.symlink_metadata().is_ok()
+            && !is_same(&user_file, &new_file)
+            && !self.equals_old(&user_file, relative);
+        is_edited && (earlier_conflicts.contains(relative) || !self.equals_old(&new_file, relative))
+    }
+
+    /// Writes those `entries` of the new version that the user's directory lacks, or has unedited in their old version.
+    fn apply_changes(&self, entries: &[(PathBuf, fs::Metadata)]) -> io::Result<()> {
+        let Self { editable, new, .. } = *self;
+        // Where the project was added, the parents' modes may be all that keeps other users from its secrets.
+        create_private_parent(editable)?;
+        // A symbolic link in the user's directory must not lead a write out of it.
+        let real_editable = resolve(editable).unwrap_or_default();
+        let is_inside = |path: &Path| {
+            path.parent().and_then(resolve).is_some_and(|parent| parent.starts_with(&real_editable))
+        };
+        for (relative, metadata) in entries {
+            let user_path = litefs_py_guard::tree::join(editable, relative);
+            let is_missing = user_path.symlink_metadata().is_err();
+            let is_unedited_and_outdated = || {
+                self.equals_old(&user_path, relative) && !is_same(&user_path, &new.join(relative))
+            };
+            let is_top = relative.as_os_str().is_empty();
+            if metadata.is_dir() && is_missing && (is_top || is_inside(&user_path)) {
+                fs::create_dir(&user_path)?;
+                copy_owner_mode_and_time(metadata, &user_path)?;
+            } else if metadata.is_file()
+                && is_inside(&user_path)
+                && (is_missing || is_unedited_and_outdated())
+            {
+                unless_removed(fs::remove_file(&user_path))?;
+                fs::copy(new.join(relative), &user_path)?;
+                copy_owner_mode_and_time(metadata, &user_path)?;
+            }
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]

@@ -26,13 +26,13 @@ struct ContainerFiles {
     files: Vec<ChangedFile>,
 }
 
-/// The files in the containers' writable layers, sorted by what becomes of them.
+/// The files in the containers' writable layers, classified by what becomes of them.
 #[derive(Default)]
 pub(in crate::definition) struct LayerReport {
     /// The directories with data for which the user still has to give `--replicate` or `--local`.
     pub undecided: BTreeSet<PathBuf>,
     /// Logs, caches, temporary files and what the user has left local, each with its service.
-    pub local: BTreeSet<String>,
+    pub left_behind: BTreeSet<String>,
     pub notes: Vec<String>,
 }
 
@@ -102,24 +102,17 @@ impl ContainerLayers {
         ))
     }
 
-    /// Sorts the files in the writable layers by what becomes of them. `decided` are the paths in the containers that
-    /// the user has given to `--replicate` or `--local`, and `local` are only those of `--local`.
+    /// Classifies the files in the writable layers. `decided` are the paths in the containers that the user has given to
+    /// `--replicate` or `--local`, and `local` are only those of `--local`.
     pub fn classify(&self, decided: &[PathBuf], local: &[PathBuf]) -> LayerReport {
         let mut report = LayerReport::default();
         for ContainerFiles { container, layer, files } in &self.0 {
             let service = container.service();
-            // A file "matters" unless it is below a decided path, or is "disposable": a log, a cache or a temporary
-            // file. Of those that matter, a new container writes again what this one wrote during its last start, and
-            // the settings from its first start. Any other file may be data.
-            // The time at which the container became ready is not known, so its start is counted from Docker's start.
-            let ready_time = None;
-            let is_written_at_start = |file: &&ChangedFile| {
-                layer.is_reproducible_from_last_start(file, ready_time)
-                    || (file.path.starts_with("/etc")
-                        && layer.is_reproducible_from_first_start(file))
-            };
-            let (written_at_start, data): (Vec<_>, Vec<_>) =
-                files.iter().filter(|file| file.matters(decided)).partition(is_written_at_start);
+            // A file matters unless it is below a decided path, or is disposable: a log, a cache or a temporary file.
+            let (written_at_start, data): (Vec<_>, Vec<_>) = files
+                .iter()
+                .filter(|file| file.matters(decided))
+                .partition(|file| is_written_at_start(layer, file));
             report.undecided.extend(directories_of(data.into_iter()));
 
             // List for the user what stays behind: the `--local` path above a file, or else its disposable directory.
@@ -132,7 +125,9 @@ impl ContainerLayers {
                 };
                 local_path.or_else(|| file.disposable_path().filter(is_worth_listing))
             });
-            report.local.extend(staying.map(|path| format!("{} of {service}", path.display())));
+            report
+                .left_behind
+                .extend(staying.map(|path| format!("{} of {service}", path.display())));
             if !written_at_start.is_empty() {
                 let directories = directories_of(written_at_start.into_iter());
                 report.notes.push(format!(
@@ -143,4 +138,15 @@ impl ContainerLayers {
         }
         report
     }
+}
+
+/// Whether a new container can be expected to write this file again as it starts, so that it holds no data.
+///
+/// That is so if this container wrote it during its latest start. It is also so for a file in `/etc` from the container's
+/// first start, which is when images set up their configuration.
+fn is_written_at_start(layer: &Layer, file: &ChangedFile) -> bool {
+    // It is not known when the container became ready, so a fixed time after its launch counts as its start.
+    let ready_time = None;
+    layer.is_reproducible_from_last_start(file, ready_time)
+        || (file.path.starts_with("/etc") && layer.is_reproducible_from_first_start(file))
 }

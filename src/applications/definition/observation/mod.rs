@@ -4,15 +4,15 @@
 //! `app add` and `app update` use it while they plan, and it changes nothing on the machine. The application is a
 //! command, some systemd units (a *service*), or a Docker Compose *project*.
 //!
-//! 1. [`Observation::begin`] finds its processes and containers. It proposes the *places*, the directories and files
-//!    that will be kept on the replicated mount, by adding them to the user's `--replicate` in `settings.choices`.
+//! 1. [`Inspection::find_paths`] finds its processes and containers. It proposes the *places*, the directories and files
+//!    that will be kept on the replicated mount, by adding them to the user's `--replicate` in `settings.path_choices`.
 //! 2. The caller resolves the settings to a [`Payload`], which is the application with its final places.
-//! 3. [`Observation::complete`] records the users, ports, packages and programs, and enforces the rule below.
+//! 3. [`Inspection::inspect_places`] records the users, ports, packages and programs, and enforces the rule below.
 //!
-//! The resulting [`Observed`] goes into the application's stored *definition*. The *guard*, which supervises the
-//! application on each machine, checks its machine against that before it offers to take over.
-//! This file has the steps that all kinds share. [`machine`] adds those for a command and a service, [`service`] those
-//! for a service alone, and [`project`] those for a project.
+//! The resulting `stored_facts` go into the application's stored *definition*. The *guard*, which supervises the
+//! application on each machine, checks its machine against them before it offers to take over.
+//! This file has the steps that all kinds share. [`machine`] and [`programs`] add those for a command and a service,
+//! [`service`] those for a service alone, and [`project`] those for a project.
 //!
 //! # Rules
 //!
@@ -25,6 +25,7 @@
 
 mod layers;
 mod machine;
+mod programs;
 mod project;
 mod service;
 
@@ -43,14 +44,14 @@ use litefs_py_guard::settings::{Settings, Workload};
 
 /// All that has been learnt about an application on this machine.
 #[derive(Default)]
-pub(super) struct Observation {
-    /// The part that is stored in the definition.
-    pub observed: Observed,
+pub(super) struct Inspection {
+    /// The part that is stored in the definition. For an update, it begins as that of the present definition.
+    pub stored_facts: Observed,
     /// The processes that the application has on this machine now.
     pub pids: Vec<u32>,
     /// The paths that a service or a command writes and that stay local, beyond those that the user has named.
     pub local_paths: BTreeSet<PathBuf>,
-    /// What the user has given to `--replicate`, without the paths that [`Self::begin`] has added.
+    /// What the user has given to `--replicate`, without the paths that [`Self::find_paths`] has added.
     replicated_by_user: Vec<PathBuf>,
     /// Whether this is an addition, and not an update.
     is_addition: bool,
@@ -70,16 +71,16 @@ pub(super) struct Observation {
     pub decided_container_paths: Vec<PathBuf>,
 }
 
-impl Observation {
+impl Inspection {
     /// Finds the application's processes and containers, and completes `settings` with its user, its units and the
-    /// paths to replicate. For an update, `previous` is the observation in the current definition, if that has one.
-    pub async fn begin(
+    /// paths to replicate. For an update, `previous` are the facts in the present definition, if that has any.
+    pub async fn find_paths(
         settings: &mut Settings,
         previous: Option<&Observed>,
         is_addition: bool,
     ) -> Result<Self, GuardError> {
-        let mut observation = Self {
-            observed: previous.cloned().unwrap_or_default(),
+        let mut inspection = Self {
+            stored_facts: previous.cloned().unwrap_or_default(),
             replicated_by_user: settings.path_choices.replicate.clone(),
             is_addition,
             ..Self::default()
@@ -89,33 +90,33 @@ impl Observation {
                 settings.user = owner_of_data(settings)?;
             }
             Workload::Command(_) => {}
-            Workload::Units { units, is_derived } => {
-                observation.find_units(units)?;
+            Workload::Units { units, is_derived: derives_places } => {
+                inspection.find_units(units)?;
                 // An update proposes no places on a machine where the service does not run, because the files that its
                 // packages have made there would look like data.
-                let derives_places = *is_derived;
-                if derives_places && (is_addition || !observation.pids.is_empty()) {
-                    let proposed = service::evidence(units, &observation.processes)
+                if *derives_places && (is_addition || !inspection.pids.is_empty()) {
+                    let proposed = service::collect_path_evidence(units, &inspection.processes)
                         .propose(&settings.path_choices, &settings.mount);
                     settings.path_choices.replicate.extend(proposed);
                 }
             }
             Workload::Compose { invocation, .. } => {
-                observation.find_containers(invocation, &mut settings.path_choices).await?;
+                inspection.find_containers(invocation, &mut settings.path_choices).await?;
             }
         }
-        Ok(observation)
+        Ok(inspection)
     }
 
     /// Records the rest, once the places are known. Fails if the application has data that would be left behind.
-    pub async fn complete(
+    pub async fn inspect_places(
         &mut self,
         settings: &Settings,
         payload: &Payload,
     ) -> Result<(), GuardError> {
-        // A place's `original` is the path at which the application expects it.
+        // A place's usual path is where the application expects it, such as `/var/lib/gitea`.
         let single_files = payload.places.iter().filter(|place| place.is_file);
-        self.observed.files = single_files.filter_map(|place| place.usual_path.clone()).collect();
+        self.stored_facts.files =
+            single_files.filter_map(|place| place.usual_path.clone()).collect();
         if let Some(units) = payload.units() {
             self.observe_units(units, settings, &payload.places);
         }
@@ -126,14 +127,16 @@ impl Observation {
         let project_directory = payload.project().and_then(|project| project.directories().last());
         let directories =
             payload.usual_paths_outside_docker().filter_map(Path::parent).chain(project_directory);
-        self.observed.parents = Parents::observe(directories, &self.observed.parents);
+        self.stored_facts.parents = Parents::observe(directories, &self.stored_facts.parents);
 
-        if project_directory.is_some() {
+        let is_project = project_directory.is_some();
+        if is_project {
             self.check_container_data(settings, payload)?;
         } else {
-            self.check_machine_data(settings, payload)?;
+            self.survey_machine_data(settings, payload)?;
         }
         self.note_limits_of_confinement(settings, payload);
+        // A payload that was just resolved has its Compose configuration, so this holds for every project.
         if let Some((project, (model, layout))) = payload.planned_project() {
             self.observe_project(project, model, layout, &settings.name).await?;
         }

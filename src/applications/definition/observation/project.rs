@@ -1,11 +1,17 @@
-//! Inspects a Docker Compose project for `app add` and `app update`: its containers, the data that they have outside
-//! their volumes, their ports and host names, and other containers that depend on the project. The findings go into
-//! `observed`, which is stored for all machines, and into `notes` for the user.
+//! Inspects a Docker Compose project for `app add` and `app update`, in three steps:
+//!
+//! 1. [`Inspection::find_containers`] reads the project, its containers and their writable layers, and completes the
+//!    user's `--replicate`. The later steps get that result as `settings.path_choices`.
+//! 2. [`Inspection::check_container_data`] refuses data outside the volumes, which a failover would lose.
+//! 3. [`Inspection::observe_project`] records ports and host names, and warns of containers that depend on the project.
+//!
+//! The findings go into `notes` for the user, and into `stored_facts` for all machines. For an update, those facts begin
+//! as the ones that were stored before.
 //!
 //! The `model` is the output of `docker compose config`. The `layout` lists the *places*, the volumes and directories
 //! that are kept on the replicated mount. The *guard* is the cluster's supervisor of the project on each machine.
 
-use super::Observation;
+use super::Inspection;
 use super::layers::ContainerLayers;
 use litefs_py_guard::compose::Invocation;
 
@@ -20,8 +26,13 @@ use litefs_py_guard::places::{Choices, refuse_undecided};
 use litefs_py_guard::settings::Settings;
 use litefs_py_guard::survey::outermost;
 
-impl Observation {
-    /// Finds the project's containers and what they have written, and completes the user's `--replicate` in `choices`.
+impl Inspection {
+    fn is_running_here(&self) -> bool {
+        !self.pids.is_empty()
+    }
+
+    /// Reads and checks the project, and finds its containers and what they have written. It completes the user's
+    /// `--replicate` in `choices`, and for an addition also `invocation`, the options of `docker compose`.
     pub(super) async fn find_containers(
         &mut self,
         invocation: &mut Invocation,
@@ -42,11 +53,10 @@ impl Observation {
         self.pids = self.containers.processes().concat();
         // An update reads the layers only if the project runs here and something is given to `--replicate`.
         // Stopped containers have only what an earlier run on this machine has left.
-        let is_running_here = !self.pids.is_empty();
-        if self.is_addition || (is_running_here && !choices.replicate.is_empty()) {
+        if self.is_addition || (self.is_running_here() && !choices.replicate.is_empty()) {
             self.layers = ContainerLayers::read(&self.containers)?;
         }
-        self.layers.split_off_container_paths(&model, choices, &self.observed.in_containers);
+        self.layers.split_off_container_paths(&model, choices, &self.stored_facts.in_containers);
         Ok(())
     }
 
@@ -60,7 +70,7 @@ impl Observation {
         // The paths inside containers that the user has given to `--replicate`, and to `--local`.
         let replicated = &settings.path_choices.in_containers;
         let local = &payload.local_paths;
-        self.observed.in_containers.clone_from(replicated);
+        self.stored_facts.in_containers.clone_from(replicated);
         self.notes.extend(replicated.iter().map(|directory| {
             format!(
                 "{} of {} becomes a volume, so a later image changes no file there",
@@ -77,7 +87,7 @@ impl Observation {
             return Ok(());
         }
         let report = self.layers.classify(&self.decided_container_paths, local);
-        self.local_in_containers = report.local;
+        self.local_in_containers = report.left_behind;
         self.notes.extend(report.notes);
         refuse_undecided("outside its volumes, the project", outermost(report.undecided))
     }
@@ -90,25 +100,28 @@ impl Observation {
         layout: &Layout,
         application: &str,
     ) -> Result<(), GuardError> {
-        self.observed.needs = observe_needs(&project.docker, model, layout).await?;
+        self.stored_facts.needs = observe_needs(&project.docker, model, layout).await?;
         self.observe_services(model, application);
         self.note_neighbours(project, model, layout).await
     }
 
     /// Records the ports and the host names of a project's services, and which of them are unhealthy already.
     fn observe_services(&mut self, model: &Model, application: &str) {
-        let observed = &mut self.observed;
-        observed.ports.extend(self.containers.ports(&observed.port_numbers()));
-        observed.ports.retain(|service, _| model.config.services.contains_key(service));
-        if !self.pids.is_empty() {
-            observed.unhealthy = self
+        let is_running_here = self.is_running_here();
+        let facts = &mut self.stored_facts;
+        // A port in the ephemeral range is taken for a random one, unless it is known already.
+        let known_ports = facts.port_numbers();
+        facts.ports.extend(self.containers.ports(&known_ports));
+        facts.ports.retain(|service, _| model.config.services.contains_key(service));
+        if is_running_here {
+            facts.unhealthy = self
                 .containers
                 .running()
                 .filter(|container| container.is_unhealthy())
                 .map(|container| container.service().to_owned())
                 .collect();
         }
-        let earlier_hostnames = std::mem::take(&mut observed.hostnames);
+        let earlier_hostnames = std::mem::take(&mut facts.hostnames);
         for (name, service) in &model.config.services {
             let container = self.containers.container_of(name);
             // Docker gives each new container a random host name, which an application may store in its data. So the
@@ -121,7 +134,7 @@ impl Observation {
                         <sha2::Sha256 as sha2::Digest>::digest(format!("{application}/{name}"));
                     hex(&hash[..6])
                 };
-                observed.hostnames.insert(
+                facts.hostnames.insert(
                     name.clone(),
                     earlier_hostnames.get(name).cloned().or(present).unwrap_or_else(made_up),
                 );
@@ -131,12 +144,12 @@ impl Observation {
                     "{name} has the host name of its machine, which changes at a move"
                 ));
             }
-            if !self.pids.is_empty() && service.replicas() > 0 && container.is_none() {
+            if is_running_here && service.replicas() > 0 && container.is_none() {
                 self.notes.push(format!("{name} has no container now, and will be started"));
             }
         }
         self.notes.extend(
-            observed
+            facts
                 .unhealthy
                 .iter()
                 .map(|name| format!("the health check of {name} fails already, so it is ignored")),

@@ -1,11 +1,12 @@
 //! Inspects a systemd service for `app add` and `app update`, to learn what another machine needs to run it: users,
-//! free ports, Debian packages and the same settings files. The findings go into `observed`, which is stored for all
-//! machines.
+//! free ports, Debian packages and the same configuration files. The findings go into `stored_facts`, which are stored
+//! for all machines. For an update, they begin as those that were stored before. Their *needs* are what each machine
+//! has to provide, such as a user or a free port.
 //!
 //! A *place* is a directory or file of the service that is kept on the replicated mount. The service expects it at the
-//! path `Place::original`. Whatever else it writes is *local*: each machine has its own.
+//! place's `usual_path`. Whatever else it writes is *local*: each machine has its own.
 
-use super::Observation;
+use super::Inspection;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -21,7 +22,7 @@ use litefs_py_guard::settings::Settings;
 use litefs_py_guard::systemd::software::{packages_of, settings_files};
 use litefs_py_guard::systemd::{DropInPersistence, Evidence, Units};
 
-impl Observation {
+impl Inspection {
     /// Checks `units`, adds those that belong to them, such as their sockets and timers, and finds their processes.
     pub(super) fn find_units(&mut self, units: &mut Units) -> Result<(), GuardError> {
         // Each unit has to exist, and to accept a drop-in that survives a reboot.
@@ -35,7 +36,7 @@ impl Observation {
     /// Records the users, settings files, ports and packages of systemd units, and the files that they write outside
     /// the places.
     pub(super) fn observe_units(&mut self, units: &Units, settings: &Settings, places: &[Place]) {
-        let evidence = evidence(units, &self.processes);
+        let evidence = collect_path_evidence(units, &self.processes);
         let data_paths: Vec<_> =
             places.iter().filter_map(|place| place.usual_path.clone()).collect();
         let is_replicated = |path: &Path| {
@@ -43,27 +44,27 @@ impl Observation {
         };
 
         // Users and groups are recorded by name, because their numbers differ between machines.
-        let observed = &mut self.observed;
+        let facts = &mut self.stored_facts;
         let users = Accounts::users().names_of(evidence.uids.iter().copied());
-        observed.users.extend(users.iter().cloned());
-        observed
+        facts.users.extend(users.iter().cloned());
+        facts
             .groups
             .extend(Accounts::groups().names_of(self.processes.iter().map(|process| process.gid)));
 
-        // The "roots" are the paths in `/etc` that seem to be the service's configuration. Replicated and local paths
-        // are left out.
-        observed.settings_roots.extend(evidence.configuration_paths(&data_paths));
-        observed.settings_files = settings_files(
-            &observed.settings_roots,
+        // `settings_roots` are the paths in `/etc` that seem to be the service's configuration, and `settings_files` the
+        // files below them. Replicated and local paths are left out.
+        facts.settings_roots.extend(evidence.configuration_paths(&data_paths));
+        facts.settings_files = settings_files(
+            &facts.settings_roots,
             &[&data_paths[..], &settings.path_choices.local].concat(),
         );
 
         if !self.pids.is_empty() {
             self.observe_running_units(units, settings, users);
-        } else if observed.ports.is_empty() {
+        } else if facts.ports.is_empty() {
             self.notes.push("it is not running here, so its ports are unknown; app update on its active machine records them".into());
         }
-        // This adds to the needs, which the step above replaces.
+        // `observe_running_units` replaces the needs, so this step, which adds one, comes after it.
         self.observe_packages(units, &is_replicated);
 
         // The files that the service writes outside the places, such as logs, stay on each machine.
@@ -76,34 +77,33 @@ impl Observation {
         });
         self.local_paths = unreplicated.map(|file| local_path_for(file)).collect();
 
-        if !self.observed.settings_roots.is_empty() {
-            let roots = list(self.observed.settings_roots.iter().map(|root| root.display()));
+        if !self.stored_facts.settings_roots.is_empty() {
+            let roots = list(self.stored_facts.settings_roots.iter().map(|root| root.display()));
             self.notes.push(format!(
                 "each machine needs the settings in {roots}; app list says where they differ"
             ));
         }
     }
 
-    /// Records what only a running service shows: its ports, and which of its units have processes. The *needs*, which
-    /// each machine has to meet, are replaced by these `users` and by those ports being free.
+    /// Records what only a running service shows: its ports, and which of its units have processes. The needs are
+    /// replaced by these `users` and by those ports being free.
     fn observe_running_units(
         &mut self,
         units: &Units,
         settings: &Settings,
         users: BTreeSet<String>,
     ) {
-        let observed = &mut self.observed;
-        let ports =
-            listening_ports(&self.pids, &possible_fixed_ports(&self.pids, settings, observed));
-        observed.needs = users.into_iter().map(Need::User).collect();
+        let facts = &mut self.stored_facts;
+        let ports = listening_ports(&self.pids, &possible_fixed_ports(&self.pids, settings, facts));
+        facts.needs = users.into_iter().map(Need::User).collect();
         // A port that is bound to one of this machine's own addresses cannot be checked on another machine.
         let on_any_machine = ports.iter().filter(|port| port.ip.is_none_or(|ip| ip.is_loopback()));
-        observed.needs.extend(on_any_machine.copied().map(Need::FreePort));
-        // The key is the name of a project's service. All units share the empty one.
-        observed.ports = [(String::new(), ports)].into();
-        let with_processes =
+        facts.needs.extend(on_any_machine.copied().map(Need::FreePort));
+        // The ports of a Compose project are keyed by service. Those of systemd units all have the empty key.
+        facts.ports = [(String::new(), ports)].into();
+        let long_running_units =
             units.all().filter(|unit| unit.is_active() && !unit.processes().is_empty());
-        observed.lasting = with_processes.map(|unit| unit.0.clone()).collect();
+        facts.lasting = long_running_units.map(|unit| unit.0.clone()).collect();
     }
 
     /// Records the Debian packages that have the unit files and the main program. If that program is neither packaged
@@ -121,14 +121,14 @@ impl Observation {
             main_process.map(|process| process.program).filter(|program| !is_interpreter(program));
         let files: Vec<_> =
             unit_files.filter(|file| file.is_absolute()).chain(main_program.clone()).collect();
-        self.observed.packages.extend(packages_of(&files));
+        self.stored_facts.packages.extend(packages_of(&files));
         // The path of a packaged program is not required, because it may change with the package's version.
         if let Some(program) = main_program
             && packages_of(std::slice::from_ref(&program)).is_empty()
             && !is_replicated(&program)
             && self.processes.iter().any(|process| process.program == program)
         {
-            self.observed.needs.push(Need::Path(program));
+            self.stored_facts.needs.push(Need::Path(program));
         }
     }
 }
@@ -152,16 +152,13 @@ pub(super) fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<
 /// The numbers that may be fixed ports of a service: its known ports, and all numbers in its command lines, environment
 /// and settings files. A port in the kernel's ephemeral range is taken to be random unless it is among these. This
 /// blocks.
-fn possible_fixed_ports(pids: &[u32], settings: &Settings, observed: &Observed) -> BTreeSet<u16> {
+fn possible_fixed_ports(pids: &[u32], settings: &Settings, facts: &Observed) -> BTreeSet<u16> {
     let of_process = |pid| ["cmdline", "environ"].map(|name| format!("/proc/{pid}/{name}").into());
     // Only top-level processes count. One may choose a random port for its child and pass it on, as `JupyterHub` does.
     let is_top = |pid: &&u32| Stat::read(pid).is_some_and(|stat| !pids.contains(&stat.parent()));
-    let files = pids
-        .iter()
-        .filter(is_top)
-        .flat_map(of_process)
-        .chain(observed.settings_files.iter().cloned());
-    let mut numbers = observed.port_numbers();
+    let files =
+        pids.iter().filter(is_top).flat_map(of_process).chain(facts.settings_files.iter().cloned());
+    let mut numbers = facts.port_numbers();
     // `--to` has the addresses on which the user says that the application listens.
     numbers.extend(settings.to.iter().map(std::net::SocketAddr::port));
     for content in files.filter_map(|file: PathBuf| std::fs::read(file).ok()) {

@@ -1,8 +1,13 @@
 //! Restores into the cluster, by writing through this machine's mount. That is replicated like any other change.
 //!
-//! What the restore replaces is backed up first, so that it can be undone. The applications whose directories it changes
-//! (the [`Affected`] ones) are stopped meanwhile, and then start on the restored data. If the restore stops halfway or
-//! leaves wrong content, they get their earlier data back.
+//! The applications whose directories the restore changes (the *affected* ones) are stopped meanwhile:
+//!
+//! 1. While they still run, the data are downloaded, and the backup is brought up to date.
+//! 2. They are stopped, and the state of their data in the backup is recorded, so that the cluster can go back to it.
+//! 3. [`InPlace::run`] writes the data. With or without applications, it first makes sure that the backup has what it
+//!    replaces, so that the user can undo the restore.
+//! 4. The applications start on the restored data. If the restore has stopped halfway or left wrong content, they get
+//!    their earlier data back first.
 //!
 //! This process holds a lease on each of those applications. If it dies, the leases run out, and the cluster starts the
 //! applications again.
@@ -14,7 +19,7 @@ use crate::app::local_node;
 use crate::backup::{LiveMount, node_error};
 use crate::{Exit, Failure, mount_path};
 use litefs_py_api::requests::GetStatus;
-use litefs_py_applications::restoring::{Affected, affected_by};
+use litefs_py_applications::restoring::{RestoreOperations, affected_by};
 use litefs_py_base::DatabaseName;
 use litefs_py_base::applications::DEFINITIONS_DIRECTORY;
 use litefs_py_restore::{
@@ -37,8 +42,9 @@ pub(super) fn restore(
     let app_contexts = affected_by(&status, &contents.root)
         .map(|application| local_node::open(node, &application.name))
         .collect::<Result<Vec<_>, _>>()?;
-    let affected = Affected::begin(&app_contexts, &status).map_err(Failure::from)?;
-    let notes = affected.notes(contents.joint.time_ms);
+    let affected = RestoreOperations::begin(&app_contexts, &status).map_err(Failure::from)?;
+    let restored_state = &contents.joint;
+    let notes = affected.notes(restored_state.time_ms);
     back_up_and_stop(&affected, contents, mount, args)?;
 
     let write = || write_and_compare(&mut prepared, &affected, contents, args);
@@ -52,10 +58,10 @@ pub(super) fn restore(
         Ok(_) => affected.start_all().map_err(Failure::from)?,
         // The data may be a mixture of two states, so the earlier data are brought back first.
         Err(error @ (Error::Restore(RestoreError::Incomplete { .. }) | Error::Differs(_))) => {
-            affected.take_back(&error.to_string());
+            affected.revert_and_start(&error.to_string());
         }
         // Nothing was changed.
-        Err(error) => affected.cancel(&error.to_string()),
+        Err(error) => affected.start_unchanged(&error.to_string()),
     }
     Ok((restored?, notes))
 }
@@ -63,7 +69,7 @@ pub(super) fn restore(
 /// Backs up the applications' present data, and stops them. Without applications this does nothing, and
 /// [`InPlace::run`] makes the backup.
 fn back_up_and_stop(
-    affected: &Affected<'_>,
+    affected: &RestoreOperations<'_>,
     contents: &Contents,
     mount: &Mount,
     args: &Args,
@@ -85,7 +91,7 @@ fn back_up_and_stop(
     if let Err(failure) =
         affected.stop_and_save(contents.joint.time_ms, has_backup).map_err(Failure::from)
     {
-        affected.cancel(&failure.message);
+        affected.start_unchanged(&failure.message);
         return Err(failure.into());
     }
     Ok(())
@@ -94,7 +100,7 @@ fn back_up_and_stop(
 /// Writes the contents, and compares the applications' directories with the backup.
 fn write_and_compare(
     prepared: &mut InPlace<'_>,
-    affected: &Affected<'_>,
+    affected: &RestoreOperations<'_>,
     contents: &Contents,
     args: &Args,
 ) -> Result<Outcome, Error> {
@@ -107,17 +113,14 @@ fn write_and_compare(
         // one transaction can replace it.
         live = live.with_database(root)?;
     }
-    let removes_later_files = mode != Mode::All;
-    let requires_unused_path = matches!(mode, Mode::NewPath(_));
-    let options = Options {
-        force: args.force,
-        removes_extra_files: removes_later_files,
-        is_to_new_path: requires_unused_path,
-    };
+    // `--all` promises to keep the files that were created later.
+    let removes_extra_files = mode != Mode::All;
+    let is_to_new_path = matches!(mode, Mode::NewPath(_));
+    let options = Options { force: args.force, removes_extra_files, is_to_new_path };
     // `live` makes the backup of what is replaced.
     let outcome = prepared.run(&live.mount, &live, options)?;
     affected
-        .compare(prepared, removes_later_files)
+        .verify_restored(prepared, removes_extra_files)
         .map_err(|error| Error::Differs(error.into()))?;
     Ok(outcome)
 }

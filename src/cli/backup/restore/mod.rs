@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use super::failure::{damage_lines, with_advice};
 use super::live_mount::LiveMount;
 use super::source::SourceArgs;
-use super::time::{self, OutputFormat, is_valid_at, open_and_read_at};
+use super::time::{self, OutputFormat, is_valid_at, open_and_resolve_at};
 use crate::export::NewFile;
 use crate::output::{json, print};
 use crate::{Exit, Failure, mount_path};
@@ -75,7 +75,7 @@ pub struct Args {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode<'a> {
     /// `DESTINATION`: to a path outside the cluster.
-    VerifiedCopy(&'a Path),
+    LocalCopy(&'a Path),
     /// `--in-place`: over the original. Files that were created later are removed.
     InPlace,
     /// `--as`: to an unused path on the mount.
@@ -87,7 +87,7 @@ enum Mode<'a> {
 impl Args {
     fn mode(&self) -> Mode<'_> {
         match (&self.destination, &self.new_name) {
-            (Some(path), _) => Mode::VerifiedCopy(path),
+            (Some(path), _) => Mode::LocalCopy(path),
             (None, Some(path)) => Mode::NewPath(path),
             (None, None) if self.in_place => Mode::InPlace,
             (None, None) => Mode::All,
@@ -99,6 +99,7 @@ impl Args {
 #[derive(Clone, Copy)]
 struct WantedState {
     at_ms: Option<i64>,
+    /// The transaction number of `--position`, perhaps with a checksum.
     position: Option<Wanted>,
 }
 
@@ -114,7 +115,7 @@ fn open_backup(args: &Args) -> Result<(Source, WantedState), Failure> {
         },
     };
     let (source, at_ms) =
-        open_and_read_at(at, &args.source, OutputFormat::from_json_flag(args.json))?;
+        open_and_resolve_at(at, &args.source, OutputFormat::from_json_flag(args.json))?;
     Ok((source.for_restore(args.skip_damaged), WantedState { at_ms, position }))
 }
 
@@ -133,15 +134,15 @@ fn parse_position(text: &str) -> Result<Wanted, InvalidPosition> {
     })
 }
 
-/// Why a restore has failed. The variant decides whether the downloads are kept, and whether applications get their
-/// data back.
+/// Why a restore has failed. The downloads are kept only after some errors of `Restore`.
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(transparent)]
     Restore(#[from] RestoreError),
     #[error(transparent)]
     Command(#[from] Failure),
-    /// The restore has run, but a comparison afterwards has found that an application's directory differs from the backup.
+    /// The restore has run, but an application's directory differs from the backup afterwards. [`into_mount::restore`]
+    /// then gives the applications their earlier data back.
     #[error("{}", .0.message)]
     Differs(Failure),
 }
@@ -181,7 +182,7 @@ enum Destination {
 
 impl Destination {
     fn open(args: &Args) -> Result<Self, Failure> {
-        let Mode::VerifiedCopy(path) = args.mode() else {
+        let Mode::LocalCopy(path) = args.mode() else {
             return Ok(Self::Mount(Box::new(LiveMount::open(&args.source)?.mount)));
         };
         // This removes a trailing slash.
@@ -228,8 +229,8 @@ fn restore(
     };
     let owner = if needs_owner { OwnerLookup::Always } else { OwnerLookup::IfCheap };
     let mut contents = find(source, workspace, requested_path, at_ms, position, owner)?;
-    // This warns if the backup has no common state of all databases for that time.
-    warn_if_no_common_state(source, &contents.joint);
+    let cluster_state = &contents.joint;
+    warn_if_no_common_state(source, cluster_state);
 
     // Write the contents.
     let (written_to, outcome, notes) = match destination {
@@ -243,6 +244,7 @@ fn restore(
             (path.clone(), outcome, Vec::new())
         }
         Destination::Mount(mount) => {
+            // With `--as`, this changes the paths in `contents` to the new name.
             into_mount::check_and_relocate(&mut contents, mount, args)?;
             let (outcome, notes) = into_mount::restore(source, workspace, &contents, mount, args)?;
             (mount.path.iter().chain(&contents.root).collect(), outcome, notes)

@@ -64,9 +64,12 @@ pub struct Report<'a> {
 
 impl Report<'_> {
     /// Returns the result for `path`, which is the root of the restored contents or a database below it.
+    ///
+    /// After `restore shop --as copy`, the root is `copy`. For the path `copy/shop.db`, the result then has the
+    /// `original` `shop/shop.db`, and the `file` `/litefs/copy/shop.db`.
     pub fn result_for(&self, path: &Path) -> Restored {
         let Contents { items, joint: restored_state, root, .. } = self.contents;
-        // The plan says from which state a database was restored. Anything else has the state of the tree.
+        // A database's plan has the position and the time to which it was restored. Anything else has the tree's.
         let plan = match items.get(path) {
             Some(Item::Database(_, plan, _)) => Some(plan),
             _ => restored_state.plans.get(&DatabaseName::tree()),
@@ -120,6 +123,7 @@ impl Report<'_> {
     pub fn note_in_history(&self, args: &Args) {
         let Restored { original, undo_position, undo_entry, .. } =
             self.result_for(&self.contents.root);
+        // The note is about the path that has changed, which with `--as` is the new one.
         let path =
             args.new_name.as_ref().map_or(original.clone(), |name| name.display().to_string());
         let into = args.new_name.as_ref().map_or_default(|_| format!(" into {path}"));
@@ -160,6 +164,7 @@ impl Report<'_> {
             }
         }];
         let Outcome { written, extra_files: created_later, .. } = self.outcome;
+        // `--in-place` removes the files that were created later, and `--all` keeps them.
         if args.mode() == Mode::InPlace && self.contents.is_directory() {
             lines.push(format!(
                 "{written} of them were written, and {created_later} that were made later were removed"

@@ -202,7 +202,7 @@ impl Zone {
 
     /// Returns the zone of a POSIX rule.
     #[cfg(test)]
-    pub fn named(rule: &str) -> Self {
+    pub fn from_posix_rule(rule: &str) -> Self {
         Self(TimeZone::posix(rule).unwrap())
     }
 
@@ -248,7 +248,7 @@ mod tests {
     const NEW_YORK: &str = "EST5EDT,M3.2.0,M11.1.0";
 
     fn read(text: &str) -> Option<(String, Option<String>)> {
-        let zone = Zone::named(BERLIN);
+        let zone = Zone::from_posix_rule(BERLIN);
         let reading = parse(text, &zone, parse_utc("2026-12-25 22:40").unwrap())?;
         Some((utc(reading.ms), reading.local_ms.map(utc)))
     }
@@ -315,22 +315,25 @@ mod tests {
             (NEW_YORK, "2026-03-08 02:30", "2026-03-08 06:30:00.000Z"),
             (NEW_YORK, "2026-11-01 01:30", "2026-11-01 05:30:00.000Z"),
         ] {
-            assert_eq!(utc(Zone::named(zone).local_to_unix_ms(parse_utc(digits).unwrap())), moment);
+            assert_eq!(
+                utc(Zone::from_posix_rule(zone).local_to_unix_ms(parse_utc(digits).unwrap())),
+                moment
+            );
         }
     }
 
     #[test]
     fn only_its_own_abbreviations_are_known() {
-        assert_eq!(Zone::named(BERLIN).offset_named("cest"), Some(offset(2)));
-        assert_eq!(Zone::named(BERLIN).offset_named("cet"), Some(offset(1)));
-        assert_eq!(Zone::named(BERLIN).offset_named("est"), None);
-        assert_eq!(Zone::named("EAT-3").offset_named("eat"), Some(offset(3)));
+        assert_eq!(Zone::from_posix_rule(BERLIN).offset_named("cest"), Some(offset(2)));
+        assert_eq!(Zone::from_posix_rule(BERLIN).offset_named("cet"), Some(offset(1)));
+        assert_eq!(Zone::from_posix_rule(BERLIN).offset_named("est"), None);
+        assert_eq!(Zone::from_posix_rule("EAT-3").offset_named("eat"), Some(offset(3)));
     }
 
     #[test]
     fn extreme_moments_have_an_offset() {
         for ms in [i64::MIN, i64::MAX] {
-            assert_eq!(Zone::named(BERLIN).offset_at(ms), offset(1));
+            assert_eq!(Zone::from_posix_rule(BERLIN).offset_at(ms), offset(1));
         }
     }
 }

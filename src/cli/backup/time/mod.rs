@@ -6,9 +6,9 @@
 //!
 //! The entry points differ in who opens the backup:
 //!
-//! - [`open_and_read_at`] opens the target that has the state.
-//! - [`read_at`] uses a target that the caller has opened, and takes no `entry:NUMBER`.
-//! - [`read_at_for_node`] opens a target only if the text needs one.
+//! - [`open_and_resolve_at`] opens the target that has the state.
+//! - [`resolve_at`] uses a target that the caller has opened, and takes no `entry:NUMBER`.
+//! - [`resolve_at_for_node`] opens a target only if the text needs one.
 //!
 //! A wrong guess would restore the wrong data. So the commands print how they have understood a time. A date without a
 //! zone could be UTC or local time, so the user is asked which, and without a terminal it is refused.
@@ -54,7 +54,7 @@ impl OutputFormat {
 
 /// Reads a time or the name of a restore point. Returns milliseconds since 1970, and prints how the text was read unless
 /// the output is JSON.
-pub fn read_at(text: &str, source: &Source, output: OutputFormat) -> Result<i64, Failure> {
+pub fn resolve_at(text: &str, source: &Source, output: OutputFormat) -> Result<i64, Failure> {
     let Some(state) = source.catalog.named(text.trim()) else { return read_time(text, output) };
     if output == OutputFormat::Text {
         print(&format!(
@@ -62,13 +62,14 @@ pub fn read_at(text: &str, source: &Source, output: OutputFormat) -> Result<i64,
             format_both_zones(state.time_ms, &Zone::local())
         ))?;
     }
-    // The cluster had the named state from `time_ms` to `until_ms`, and each time in that range restores it.
+    // The cluster had the named state from `time_ms` to `until_ms`, and each time in that range restores it. The end is
+    // the time by which `SourceArgs::open_for_time` recognizes such a state.
     Ok(state.until_ms)
 }
 
 /// Opens the backup for the value of `--at`. Returns the target that has the named state, and the state's time there.
 /// Without a value, it returns the first readable target and `None`, which means the newest state.
-pub fn open_and_read_at(
+pub fn open_and_resolve_at(
     text: Option<&str>,
     args: &SourceArgs,
     output: OutputFormat,
@@ -83,8 +84,8 @@ fn open_and_resolve(
     args: &SourceArgs,
     output: OutputFormat,
 ) -> Result<(Source, i64), Failure> {
-    // An entry: find a target that has a restore point (a `Moment`) at exactly that entry. The closure leaves the time of
-    // that restore point in `time_ms`.
+    // An entry: find a target that has a `Moment`, one of the states that it records continually, at exactly that entry.
+    // The closure leaves its time in `time_ms`.
     if let Some(entry) = entry_in(text) {
         let mut time_ms = None;
         let source = args.open_matching(|source| {
@@ -103,11 +104,11 @@ fn open_and_resolve(
         Some(source) => source,
         None => args.open()?,
     };
-    let at_ms = read_at(text, &source, output)?;
+    let at_ms = resolve_at(text, &source, output)?;
     if source.catalog.named(text.trim()).is_some() {
         return Ok((source, at_ms));
     }
-    // A time: prefer a target that has a restore point at exactly that time, because the user has probably copied it
+    // A time: prefer a target that has recorded a state at exactly that time, because the user has probably copied it
     // from there.
     Ok((args.open_for_time(source, at_ms), at_ms))
 }
@@ -130,8 +131,8 @@ pub fn is_valid_at(text: &str, args: &SourceArgs) -> bool {
         || open_with_named_point(text, args).is_some()
 }
 
-/// Like [`open_and_read_at`], for a command that also works without a backup. It opens one only for a name or an entry.
-pub fn read_at_for_node(text: &str, node: &NodeArgs) -> Result<i64, Failure> {
+/// Like [`open_and_resolve_at`], for a command that also works without a backup. It opens one only for a name or an entry.
+pub fn resolve_at_for_node(text: &str, node: &NodeArgs) -> Result<i64, Failure> {
     if PointName::try_from(text.to_owned()).is_err() && entry_in(text).is_none() {
         return read_time(text, OutputFormat::Text);
     }
@@ -145,6 +146,7 @@ pub fn read_at_for_node(text: &str, node: &NodeArgs) -> Result<i64, Failure> {
 fn read_time(text: &str, output: OutputFormat) -> Result<i64, Failure> {
     let zone = Zone::local();
     let now_ms = signed_unix_ms();
+    // For a date without a zone, `ms` is its reading as UTC, and `local_ms` its reading as local time.
     let ParsedTime { mut ms, local_ms } = parse(text, &zone, now_ms).ok_or_else(|| {
         let forms = "write '10 minutes ago', 22:30, '2026-11-29 22:30 +01:00' or @SECONDS";
         Failure::new(

@@ -196,14 +196,7 @@ impl Machine {
         let was_broken = earlier_claim.is_some() && !self.is_ready();
         let claim = match earlier_claim {
             Some(claim) => claim,
-            None => match self.wait_for_turn() {
-                Ok(claim) => claim,
-                Err(failure) => {
-                    // The machine is unchanged, so it must not keep the others waiting.
-                    self.remove_claim()?;
-                    return Err(failure);
-                }
-            },
+            None => self.take_turn()?,
         };
         self.during_turn(&claim, || {
             self.store_claim(&claim, UpgradeStage::Running)?;
@@ -212,16 +205,7 @@ impl Machine {
                 self.drain(&claim)?;
             }
             eprint_line(&format!("upgrading {}", self.name));
-            let program = command.get_program().display().to_string();
-            let ended = command.status().map_err(|error| {
-                Failure::new(Exit::OsError, format!("cannot run {program}: {error}"))
-            })?;
-            if !ended.success() {
-                return Err(Failure::new(
-                    Exit::Unavailable,
-                    format!("the command has ended with {ended}"),
-                ));
-            }
+            run_command(&mut command)?;
             if !reboots {
                 return self.finish(&claim, "is upgraded");
             }
@@ -229,25 +213,39 @@ impl Machine {
             if self.cluster_may_rely_on_node(was_broken) {
                 self.wait_until_stop_is_safe()?;
             }
-            self.store_claim(&claim, UpgradeStage::Rebooting)?;
-            eprint_line(&format!("rebooting; {SERVICE} finishes the upgrade"));
-            let rebooted = systemctl(&["reboot"]).map(drop);
-            rebooted.map_err(|error| Failure::new(Exit::OsError, format!("cannot reboot: {error}")))
+            self.reboot(&claim)
         })
+    }
+
+    /// Waits for this machine's turn. If that fails, the machine is unchanged, so it must not keep the others waiting.
+    fn take_turn(&self) -> Result<UpgradeClaim, Failure> {
+        self.wait_for_turn().or_else(|failure| {
+            self.remove_claim()?;
+            Err(failure)
+        })
+    }
+
+    fn reboot(&self, claim: &UpgradeClaim) -> Result<(), Failure> {
+        self.store_claim(claim, UpgradeStage::Rebooting)?;
+        eprint_line(&format!("rebooting; {SERVICE} finishes the upgrade"));
+        let rebooted = systemctl(&["reboot"]).map(drop);
+        rebooted.map_err(|error| Failure::new(Exit::OsError, format!("cannot reboot: {error}")))
     }
 
     /// Whether a reboot needs another stop check. `was_broken` says that the node was unready before the upgrade.
     fn cluster_may_rely_on_node(&self, was_broken: bool) -> bool {
-        // A node that worked before, and still responds, may be unready only because another machine has failed.
+        // A node that worked before, and still responds, may be unready only because another machine has failed. The
+        // cluster may then need it for a quorum.
         self.is_ready() || (!was_broken && self.is_responsive())
     }
 
     /// Drains this machine, and returns when its applications run elsewhere. If that fails, the machine is undrained,
     /// so that they can come back, unless an operator had drained it before.
     fn drain(&self, claim: &UpgradeClaim) -> Result<(), Failure> {
-        // A cluster without replicated files runs on LiteFS. It has no applications, and a node that stops hands over
-        // the leadership by itself.
-        if !self.target.running_config()?.has_files() {
+        // With LiteFS as its engine, a cluster replicates no ordinary files. It has no applications, and a node that
+        // stops hands over the leadership by itself.
+        let uses_litefs_engine = !self.target.running_config()?.has_files();
+        if uses_litefs_engine {
             return Ok(());
         }
         let list_applications = || self.target.send_blocking(&ListApplications {});
@@ -301,7 +299,8 @@ impl Machine {
             if let Some(why) = status.stuck.as_ref().or(status.not_ready.first()) {
                 return Ok(Some(format!("the node is not ready: {why}")));
             }
-            // Each application that could run here before the upgrade needs its guard on this machine again.
+            // Each application that could run here before the upgrade needs its *guard*, the process that supervises it,
+            // on this machine again.
             let mut expected = status
                 .applications
                 .iter()
@@ -325,4 +324,16 @@ impl Machine {
         self.remove_claim()?;
         print(&format!("{} {outcome}, and serves again\n", self.name))
     }
+}
+
+/// Runs the user's upgrade command, and fails unless it succeeds.
+fn run_command(command: &mut Command) -> Result<(), Failure> {
+    let program = command.get_program().display().to_string();
+    let ended = command
+        .status()
+        .map_err(|error| Failure::new(Exit::OsError, format!("cannot run {program}: {error}")))?;
+    if !ended.success() {
+        return Err(Failure::new(Exit::Unavailable, format!("the command has ended with {ended}")));
+    }
+    Ok(())
 }

@@ -38,13 +38,6 @@ enum TurnStep {
 fn next_step(name: &str, check: &StopCheck) -> TurnStep {
     let mut other_claims = check.upgrades.clone();
     let has_claimed = other_claims.remove(name).is_some();
-    // `unknown` lists the members that have not answered. Each may have a claim, and may be rebooting right now.
-    let silent = check.unknown.iter().map(|other| format!("{other} does not answer"));
-    let why = if check.can_stop {
-        silent.collect::<Vec<_>>().join("; ")
-    } else {
-        check.reasons.join("; ")
-    };
     if check.needs_more_members {
         TurnStep::GiveUp(
             "the cluster has fewer than three members, so it cannot serve meanwhile".to_owned(),
@@ -60,12 +53,36 @@ fn next_step(name: &str, check: &StopCheck) -> TurnStep {
         let will_withdraw =
             |(other, stage): (&String, _)| stage == &UpgradeStage::Asking && other.as_str() > name;
         let keeps_claim = !other_claims.is_empty() && other_claims.iter().all(will_withdraw);
-        TurnStep::Wait { keeps_claim, why }
+        TurnStep::Wait { keeps_claim, why: reason_to_wait(check) }
     } else if has_claimed {
         TurnStep::Go
     } else {
         TurnStep::Claim
     }
+}
+
+/// Why the cluster cannot do without this machine, or else which members have not answered. Each of those may have a
+/// claim, and may be rebooting right now.
+fn reason_to_wait(check: &StopCheck) -> String {
+    if !check.can_stop {
+        return check.reasons.join("; ");
+    }
+    let silent = check.unknown.iter().map(|other| format!("{other} does not answer"));
+    silent.collect::<Vec<_>>().join("; ")
+}
+
+/// Whether a machine that is not in `upgrading` has begun its turn, according to the `claims` of a stop check. If so,
+/// `upgrading` is replaced by the machines that are in their turns now.
+fn has_new_turn_begun(
+    upgrading: &mut BTreeMap<String, UpgradeStage>,
+    mut claims: BTreeMap<String, UpgradeStage>,
+) -> bool {
+    claims.retain(|_, stage| *stage != UpgradeStage::Asking);
+    let has_begun = claims.keys().any(|machine| !upgrading.contains_key(machine));
+    if has_begun {
+        *upgrading = claims;
+    }
+    has_begun
 }
 
 impl Machine {
@@ -81,11 +98,8 @@ impl Machine {
                 Attempt::TryLater(why) => TurnStep::Wait { keeps_claim: false, why },
                 Attempt::Done(check) => {
                     let step = next_step(&self.name, &check);
-                    let mut upgrading_now = check.upgrades;
-                    upgrading_now.retain(|_, stage| *stage != UpgradeStage::Asking);
-                    if upgrading_now.keys().any(|machine| !upgrading.contains_key(machine)) {
-                        // Another machine has begun its turn. The timeout starts over, because it applies to each turn.
-                        upgrading = upgrading_now;
+                    // The timeout applies to each machine's turn, so it starts over.
+                    if has_new_turn_begun(&mut upgrading, check.upgrades) {
                         poller.began = Instant::now();
                     }
                     step
@@ -133,7 +147,7 @@ impl Machine {
             .collect();
         let was_drained = status.drained.contains(&self.name);
         let claim = UpgradeClaim { stage: UpgradeStage::Asking, applications, was_drained };
-        self.store_claim(&claim, UpgradeStage::Asking)?;
+        self.store_claim(&claim, claim.stage)?;
         Ok(claim)
     }
 }

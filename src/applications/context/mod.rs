@@ -1,7 +1,7 @@
 //! The context of an `app` command: one application, the API of this machine's node, and a way to report progress.
 //!
 //! The command-line program implements [`Node`] and [`ProgressObserver`], and builds an [`AppContext`] from them. Its
-//! methods are the requests and the waits that all commands share.
+//! methods are the requests that all commands share, and the [`waits`].
 //!
 //! An application comes to run like this. A command stores a *definition*, which describes how to run it, on the
 //! replicated mount. The Raft log records that root has *approved* this definition. On each machine, the systemd service
@@ -9,25 +9,28 @@
 //! application there. Each addition, update, rollback or restore is an *operation* while it lasts, and a *release* in
 //! the history.
 
+mod waits;
+
+pub use waits::STOP_TIMEOUT;
+
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 
-use crate::definition::{Definition, Installation, SERVICE, Store};
+use crate::definition::{Installation, SERVICE, Store};
 use crate::dev_machine::DevMachine;
 use crate::error::Error;
 use litefs_py_api::requests::{
-    Barrier, GetReleaseHistory, GetStatus, Json, ListApprovals, MoveApplication, MoveBody,
-    StopApplication, Timeout, WithdrawApproval,
+    Barrier, GetReleaseHistory, GetStatus, Json, ListApprovals, MoveApplication, MoveBody, Timeout,
+    WithdrawApproval,
 };
 use litefs_py_api::{Client, Request};
 use litefs_py_backup::Moment;
-use litefs_py_base::applications::{ApplicationState, ApplicationStatus, INSTALLATIONS_DIRECTORY};
+use litefs_py_base::applications::{ApplicationStatus, INSTALLATIONS_DIRECTORY};
 use litefs_py_base::approvals::{Approval, Approvals};
 use litefs_py_base::engine::{BackupRequest, SafetyLevel, Status};
-use litefs_py_base::releases::{ReleaseHistory, ReleaseKind, ReleaseOutcome};
+use litefs_py_base::releases::ReleaseHistory;
 use litefs_py_base::root_ticket::RootTicket;
 use litefs_py_config::Config;
 use litefs_py_guard::error::failed;
@@ -46,7 +49,7 @@ pub trait Node: Send + Sync {
     fn back_up(&self, request: &BackupRequest) -> Result<(), Error>;
 
     /// Waits until one target of the backup (a bucket or a directory) has all that is committed below this path, and
-    /// returns that restore point.
+    /// returns that state of the backup.
     fn back_up_moment(&self, root: &Path) -> Result<Moment, Error>;
 
     /// Opens the backup target from which a restore to this time reads.
@@ -80,6 +83,11 @@ pub trait ProgressObserver: Sync {
     /// Replaces the status line. An empty text removes it.
     fn progress(&self, text: &str);
 
+    /// Removes the status line.
+    fn clear_progress(&self) {
+        self.progress("");
+    }
+
     /// Shows a step with the time that it has taken, until the result is dropped.
     fn step(&self, text: String) -> Box<dyn Send>;
 
@@ -95,18 +103,6 @@ pub fn block_on<T>(work: impl Future<Output = Result<T, GuardError>>) -> Result<
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     Ok(runtime.map_err(GuardError::system("start"))?.block_on(work)?)
 }
-
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// How long a machine may take to install a definition and start its guard.
-pub const INSTALL_TIMEOUT: Duration = Duration::from_mins(1);
-
-/// How long an update waits for the other machines to fetch the new images, before it stops the application.
-const FETCH_TIMEOUT: Duration = Duration::from_mins(15);
-
-/// How long an application may take to stop. A service may take 5 minutes for its open requests, and as long for its
-/// stop.
-pub const STOP_TIMEOUT: Duration = Duration::from_mins(11);
 
 /// One application, and the node on this machine through which a command reaches the cluster.
 pub struct AppContext<'a> {
@@ -161,6 +157,7 @@ impl AppContext<'_> {
     /// Tells the user where the log of this machine's [`SERVICE`] is.
     pub fn service_log(&self) -> String {
         match &self.dev {
+            // In a `dev` cluster, the *agent* process does the work of the service.
             Some(dev) => dev.agent_log.display().to_string(),
             None => format!("journalctl --unit {SERVICE}"),
         }
@@ -226,7 +223,7 @@ impl AppContext<'_> {
     }
 
     /// Ends the approval, so that all machines remove the application.
-    pub fn withdraw(&self, approval: &Approval) -> Result<(), Error> {
+    pub fn withdraw_approval(&self, approval: &Approval) -> Result<(), Error> {
         let ticket = self.issue_ticket()?;
         let (name, revision) = (self.app_name.to_owned(), approval.revision);
         self.node
@@ -243,56 +240,6 @@ impl AppContext<'_> {
         !self.config.backup.targets.is_empty()
     }
 
-    /// Waits for any other operation, and returns the approval with its definition. Fails if this machine cannot run
-    /// applications.
-    pub fn await_current_definition(&self) -> Result<(Approval, Definition), Error> {
-        self.check_service()?;
-        self.await_other_operation()?;
-        let (approval, id) = self.approved_definition_id()?;
-        self.barrier()?;
-        Ok((approval, self.definition_store().read(&id)?))
-    }
-
-    /// Waits until the application's present operation has ended, but for at most [`STOP_TIMEOUT`]. It does not wait for
-    /// an operation with `trouble`, which has failed and cannot be undone at present.
-    pub(crate) fn await_other_operation(&self) -> Result<(), Error> {
-        let began = Instant::now();
-        while let Some(other) =
-            self.history()?.operation.filter(|operation| operation.trouble.is_none())
-        {
-            if began.elapsed() > STOP_TIMEOUT {
-                break;
-            }
-            let (kind, seconds) = (other.kind.as_str(), began.elapsed().as_secs());
-            self.observer.progress(&format!(
-                "waiting for the {kind} from {} to end: {seconds} s",
-                other.node
-            ));
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        self.observer.progress("");
-        Ok(())
-    }
-
-    /// During an update, waits until each other machine that runs the application has fetched the images of the new
-    /// definition, or has tried to. A timeout is no error.
-    pub fn await_images(&self) -> Result<(), Error> {
-        let lacks_images = |application: &ApplicationStatus| {
-            let Some(operation) = &application.operation else { return false };
-            application.all_instances().iter().any(|(node, instance)| {
-                // A machine has an epoch while it has the right to run the application.
-                let is_running_there = instance.epoch.is_some();
-                is_running_there
-                    && *node != self.config.node.name
-                    && !operation.fetched.contains(node)
-            })
-        };
-        self.wait("the other machines' images", FETCH_TIMEOUT, |_, application| {
-            !application.is_some_and(lacks_images)
-        })
-        .map(drop)
-    }
-
     /// Moves another application to this machine.
     pub fn move_here(&self, other: &str) -> Result<(), Error> {
         let here = Some(self.config.node.name.clone());
@@ -306,22 +253,6 @@ impl AppContext<'_> {
             return Ok(());
         }
         Err(Error::Unavailable(format!("{other} has not moved here; litefs-py app list says why")))
-    }
-
-    /// Stops the application, and returns once this node has applied all that it has written.
-    pub fn stop_application(&self) -> Result<(), Error> {
-        let _progress = self.observer.step(format!("waiting for {} to stop", self.app_name));
-        let began = Instant::now();
-        let request = StopApplication { name: self.app_name.to_owned(), timeout: Timeout::MAX };
-        // The node holds each request until the application has stopped or a minute has passed, so this needs no sleep.
-        while let Some(status) = self.node.ask(&request)?
-            && status.state != ApplicationState::Stopped
-        {
-            if began.elapsed() >= STOP_TIMEOUT {
-                return Err(Error::TryAgain(format!("{} has not stopped in time", self.app_name)));
-            }
-        }
-        self.barrier().map(drop)
     }
 
     /// Whether the service that installs and runs applications is active on this machine.
@@ -352,71 +283,5 @@ impl AppContext<'_> {
         }
         let enabled = systemctl(&["enable", "--now", SERVICE]).map(drop);
         enabled.map_err(|error| Error::System(format!("cannot enable {SERVICE}: {error}")))
-    }
-
-    /// Polls the status until `is_wanted` holds for the cluster and the application. A timeout is no error: it returns
-    /// the last status in both cases. `what` goes into the progress line.
-    pub fn wait(
-        &self,
-        what: &str,
-        timeout: Duration,
-        mut is_wanted: impl FnMut(&Status, Option<&ApplicationStatus>) -> bool,
-    ) -> Result<Status, Error> {
-        let began = Instant::now();
-        loop {
-            let status = self.status()?;
-            let application = status.applications.iter().find(|one| one.name == self.app_name);
-            if is_wanted(&status, application) || began.elapsed() >= timeout {
-                self.observer.progress("");
-                return Ok(status);
-            }
-            self.observer.progress(&format!("waiting for {what}: {} s", began.elapsed().as_secs()));
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-
-    /// Whether this machine has to wait with installing a newly added application, until that works on the *first
-    /// machine*, where `app add` ran. Installing it stops this machine's own copy of the application for good, which
-    /// must not happen for an addition that is then undone.
-    pub fn must_wait_for_first_machine(&self, definition: &Definition) -> Result<bool, Error> {
-        let history = self.history()?;
-        let last_release = history.releases.last();
-        let Some(addition) = last_release.filter(|release| release.kind == ReleaseKind::Add) else {
-            return Ok(false);
-        };
-        if addition.node == self.config.node.name {
-            return Ok(false);
-        }
-        match addition.outcome {
-            ReleaseOutcome::UnderWay => Ok(true),
-            // It has failed its first health check, but stays added. A "plain" application, which is a command without
-            // replicated directories, has no copy here that installing it could stop.
-            ReleaseOutcome::Failed if !definition.is_command_without_places() => {
-                self.may_yet_run_on(&addition.node)
-            }
-            _ => Ok(false),
-        }
-    }
-
-    /// Whether the application does not run yet, and the machine on which it was added is still up.
-    fn may_yet_run_on(&self, first_machine: &str) -> Result<bool, Error> {
-        let status = self.status()?;
-        let is_running = status.applications.iter().any(|application| {
-            application.name == self.app_name && application.state == ApplicationState::Running
-        });
-        let is_first_machine_up =
-            status.members.iter().any(|member| member.name == first_machine && member.reachable);
-        Ok(is_first_machine_up && !is_running)
-    }
-
-    /// Waits until this machine's guard has registered with the cluster, so that the application can be started here. It
-    /// returns at once if the cluster does not know the application. A timeout is no error.
-    pub fn await_guard(&self) -> Result<(), Error> {
-        let has_guard_here =
-            |application: &ApplicationStatus| application.guards.contains(&self.config.node.name);
-        self.wait("the guard", INSTALL_TIMEOUT, |_, application| {
-            application.is_none_or(has_guard_here)
-        })
-        .map(drop)
     }
 }

@@ -3,7 +3,7 @@
 //! Say Gitea runs here as a systemd service, with its data in `/var/lib/gitea`. That is the *original*. Afterwards its
 //! data are on the replicated mount, and a *guard* process on each machine can run it from a stored *definition*.
 //!
-//! 1. [`plan`] inspects the application, and drafts the definition. The user confirms the plan.
+//! 1. [`plan`] inspects the application, [`checks`] the options, and drafts the definition. The user confirms the plan.
 //! 2. [`Addition::run`] copies most of the data to the mount while the original still runs.
 //! 3. [`adopt`] stops the original, copies the rest, and stores the definition.
 //! 4. The cluster records the definition in the Raft log as the *approved* one, which all machines may run. This
@@ -12,12 +12,17 @@
 //!    clients may have written to the new application already.
 //!
 //! Steps 2 to 5 are an [`Operation`] in the Raft log, so the cluster finishes or undoes them if this process dies.
+//!
+//! Two other [`Plan`]s take over nothing: the repetition of an earlier command, and `--definition`, which starts an
+//! application whose definition and data are on the mount already.
 
-use std::net::SocketAddr;
+mod checks;
 
-use crate::cluster::{AppContext, block_on};
+pub use checks::check_command;
+pub(crate) use checks::{check_compatible, check_ports, settings_here};
+
+use crate::context::{AppContext, block_on};
 use crate::definition::{Adoption, AdoptionOptions, Definition, SERVICE};
-use crate::dev_machine::DevMachine;
 use crate::error::Error;
 use crate::neighbours::{self, Ties};
 use crate::operation::{Operation, StartOutcome};
@@ -27,99 +32,11 @@ use crate::start::{
 };
 use crate::stored::{self, StoredDefinition};
 use crate::{original, plan, settings};
-use litefs_py_base::ClusterVersion;
-use litefs_py_base::applications::{ApplicationState, is_within};
+use litefs_py_base::applications::ApplicationState;
 use litefs_py_base::approvals::Approval;
 use litefs_py_base::releases::{Before, OperationAction as Action, ReleaseKind};
 use litefs_py_guard::incomplete_copy::check_complete;
-use litefs_py_guard::{Settings, Workload, check_address, one_line};
-
-/// Refuses a program with a relative path.
-pub fn check_command(command: &[String]) -> Result<(), &'static str> {
-    let is_relative = command.first().is_some_and(|it| it.contains('/') && !it.starts_with('/'));
-    if is_relative {
-        Err("give the full path of the command, because it runs in /")
-    } else {
-        Ok(())
-    }
-}
-
-/// Resolves the user's options to the settings with which this machine inspects the application. Fails if the guards of
-/// other machines could not use them.
-pub(crate) fn settings_here(
-    cluster: &AppContext<'_>,
-    definition: &Definition,
-) -> Result<Settings, Error> {
-    let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.app_name)));
-    let mut settings =
-        settings::from_options(cluster, &definition.given_options, &definition.command)?;
-    // The directories to replicate are derived from the units, unless the user has given `--data` without `--replicate`.
-    if let Workload::Units { is_derived, .. } = &mut settings.workload {
-        *is_derived = definition.given_options.data.is_none()
-            || !definition.given_options.replicate.is_empty();
-    }
-    if settings.version.is_some() && !definition.given_options.compose.is_empty() {
-        return refuse(
-            "--app-version is not for a Compose project, whose images are pinned".into(),
-        );
-    }
-    // `whole` is the value of `--data-at`.
-    if settings.path_choices.data_at.is_some() {
-        return refuse("--data-at is only for litefs-py run; give --replicate".into());
-    }
-    if let Err(why) = check_command(&definition.command) {
-        return refuse(why.into());
-    }
-    check_compatible(cluster, &settings)?;
-    Ok(settings)
-}
-
-/// Fails if the cluster cannot run an application with these settings: its version is too old, the preferred member is
-/// unknown, or another application has the directory or the address.
-pub(crate) fn check_compatible(cluster: &AppContext<'_>, settings: &Settings) -> Result<(), Error> {
-    let refuse = |why: String| Err(Error::Usage(format!("cannot run {}: {why}", cluster.app_name)));
-    let status = cluster.status()?;
-    if settings.every_machine {
-        status.cluster_version.require(ClusterVersion::V6, "--every-machine")?;
-    }
-    let options = &settings.options;
-    if let Some(node) = &options.preferred
-        && !status.members.iter().any(|member| member.name == *node)
-    {
-        return refuse(format!("there is no member {node:?}; litefs-py member list shows them"));
-    }
-    for other in status.applications.iter().filter(|other| other.name != cluster.app_name) {
-        let ours = options.directory.as_bytes();
-        let theirs = other.options.directory.as_bytes();
-        if is_within(ours, theirs) || is_within(theirs, ours) {
-            return refuse(format!(
-                "its directory overlaps with that of {}; choose another --data",
-                other.name
-            ));
-        } else if options.address.is_some() && options.address == other.options.address {
-            return refuse(format!(
-                "{} has this --address; each application needs its own",
-                other.name
-            ));
-        }
-    }
-    Ok(())
-}
-
-/// On a `dev` cluster, whose nodes share one machine, fails if a `--listen` port is taken. `already_listening` are the
-/// addresses that the application itself has before an update, whose ports are not checked.
-pub(crate) fn check_ports(
-    cluster: &AppContext<'_>,
-    settings: &Settings,
-    already_listening: &[SocketAddr],
-) -> Result<(), Error> {
-    if cluster.dev.is_none() {
-        return Ok(());
-    }
-    let is_new =
-        |address: &SocketAddr| already_listening.iter().all(|old| old.port() != address.port());
-    settings.listen.iter().copied().filter(is_new).try_for_each(DevMachine::check_unused)
-}
+use litefs_py_guard::{check_address, one_line};
 
 /// What `app add` has to do.
 pub enum Plan<'a> {
@@ -134,27 +51,27 @@ pub enum Plan<'a> {
 
 /// Finds out what adding the application takes. Apart from undoing an earlier addition that was interrupted, it changes
 /// nothing.
-pub fn plan<'a>(cluster: &'a AppContext<'a>, request: &'a Request) -> Result<Plan<'a>, Error> {
-    let name = cluster.app_name;
+pub fn plan<'a>(context: &'a AppContext<'a>, request: &'a Request) -> Result<Plan<'a>, Error> {
+    let name = context.app_name;
+    context.check_service()?;
     // Let earlier commands end. If one was interrupted after it had stopped the original, that runs again now.
-    cluster.check_service()?;
-    cluster.await_other_operation()?;
-    original::finish_interrupted_addition(cluster)?;
+    context.await_other_operation()?;
+    original::finish_interrupted_addition(context)?;
     // Removing an application leaves an approval that names no definition.
-    let last_approval = cluster.approval()?;
+    let last_approval = context.approval()?;
     // Wait until the mount shows all that is committed.
-    cluster.barrier()?;
+    context.barrier()?;
     let mut given = request.given.clone();
-    given.make_absolute(&cluster.config.mount.path);
-    let mut definition = Definition::new(&cluster.config.node.name, given, request.command.clone());
+    given.make_absolute(&context.config.mount.path);
+    let mut definition = Definition::new(&context.config.node.name, given, request.command.clone());
 
     // The name has to be free, unless this is a repetition of the command that has added the application.
     if let Some(Approval { definition: Some(id), .. }) = &last_approval {
-        let approved = cluster.definition_store().read(id)?;
+        let approved = context.definition_store().read(id)?;
         let names_approved_definition = request
             .definition
             .as_ref()
-            .is_some_and(|id| stored::leads_to(cluster, request, id, &approved));
+            .is_some_and(|id| stored::leads_to(context, request, id, &approved));
         let has_same_options = approved.given_options == definition.given_options
             && approved.command == definition.command;
         if names_approved_definition || has_same_options {
@@ -164,7 +81,7 @@ pub fn plan<'a>(cluster: &'a AppContext<'a>, request: &'a Request) -> Result<Pla
             "{name} has been added already; litefs-py app update {name} changes it"
         )));
     }
-    if cluster.application()?.is_some() {
+    if context.application()?.is_some() {
         return Err(Error::Exists(format!(
             "there is an application {name}; stop its guards and run litefs-py app forget {name}, or choose another name"
         )));
@@ -173,11 +90,11 @@ pub fn plan<'a>(cluster: &'a AppContext<'a>, request: &'a Request) -> Result<Pla
     // With `--definition ID`, there is nothing to inspect. Without it, the user has to say what to run.
     if let Some(id) = &request.definition {
         let replaced_definition = None;
-        let stored = StoredDefinition::find(cluster, request, id, replaced_definition)?;
+        let stored = StoredDefinition::find(context, request, id, replaced_definition)?;
         return Ok(Plan::Stored(Box::new(stored), last_approval));
     }
     if !request.has_workload() {
-        let hint = cluster
+        let hint = context
             .definition_store()
             .newest()
             .map(|id| format!("; the newest on the mount is --definition {id}"));
@@ -188,8 +105,8 @@ pub fn plan<'a>(cluster: &'a AppContext<'a>, request: &'a Request) -> Result<Pla
     }
 
     // Inspect the original, and complete the definition with the results.
-    let settings = settings_here(cluster, &definition)?;
-    check_ports(cluster, &settings, &[])?;
+    let settings = settings_here(context, &definition)?;
+    check_ports(context, &settings, &[])?;
     let replaced_definition = None;
     let inspect = async {
         check_address(&settings).await?;
@@ -197,21 +114,26 @@ pub fn plan<'a>(cluster: &'a AppContext<'a>, request: &'a Request) -> Result<Pla
             AdoptionOptions { copies_images: request.copies_images, ..AdoptionOptions::default() };
         Box::pin(Adoption::plan(settings, replaced_definition, adoption_options)).await
     };
-    let adoption = cluster.with_step(&format!("looking at {name}"), || block_on(inspect))?;
+    let adoption = context.with_step(&format!("looking at {name}"), || block_on(inspect))?;
     adoption.fill_in(&mut definition);
     // Refuse ports and paths that another application has, and find those with which this one has to share a machine.
-    let ties = neighbours::check_and_tie(cluster, &adoption, &mut definition, replaced_definition)?;
-    let addition = Addition { cluster, request, last_approval, definition, adoption, ties };
+    let ties = neighbours::check_conflicts_and_find_ties(
+        context,
+        &adoption,
+        &mut definition,
+        replaced_definition,
+    )?;
+    let addition = Addition { context, request, last_approval, definition, adoption, ties };
     Ok(Plan::Adopt(Box::new(addition)))
 }
 
 /// Waits until an application that has been added already runs. Returns `None` if it is stopped.
-pub fn resume(cluster: &AppContext<'_>) -> Result<Option<Placement>, Error> {
-    cluster.enable_service()?;
-    if cluster.application()?.is_some_and(|it| it.state == ApplicationState::Stopped) {
+pub fn resume(context: &AppContext<'_>) -> Result<Option<Placement>, Error> {
+    context.enable_service()?;
+    if context.application()?.is_some_and(|it| it.state == ApplicationState::Stopped) {
         return Ok(None);
     }
-    await_placement(cluster).map(Some)
+    await_placement(context).map(Some)
 }
 
 /// The revision of an approval, which grows with each change. It is 0 if the name has never had one.
@@ -221,55 +143,55 @@ fn revision_of(approval: Option<&Approval>) -> u64 {
 
 /// Begins the operation. The cluster refuses it if the approval has changed since the plan read `last_approval`.
 fn begin<'a>(
-    cluster: &'a AppContext<'a>,
+    context: &'a AppContext<'a>,
     last_approval: Option<&Approval>,
 ) -> Result<Operation<'a>, Error> {
     // The history records which software ran before an operation. An addition has none.
     let earlier_software = "";
-    Operation::begin(cluster, ReleaseKind::Add, Some(revision_of(last_approval)), earlier_software)
+    Operation::begin(context, ReleaseKind::Add, Some(revision_of(last_approval)), earlier_software)
 }
 
 /// Adds an application from a definition that was found on the mount. Fails if the copy of its data is incomplete.
 pub fn launch_stored(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     stored: &StoredDefinition,
     last_approval: Option<&Approval>,
 ) -> Result<Placement, Error> {
-    let id = stored.store(cluster)?;
-    check_complete(&settings::from_definition(cluster, &stored.definition)?.data())?;
-    launch(cluster, &id, last_approval)
+    let id = stored.store(context)?;
+    check_complete(&settings::from_definition(context, &stored.definition)?.data())?;
+    launch(context, &id, last_approval)
 }
 
 /// Adds an application whose data and whose definition `id` are on the mount already, and waits until it runs.
 pub(crate) fn launch(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     id: &str,
     last_approval: Option<&Approval>,
 ) -> Result<Placement, Error> {
-    cluster.enable_service()?;
-    let operation = begin(cluster, last_approval)?;
+    context.enable_service()?;
+    let operation = begin(context, last_approval)?;
     // Propose the definition, and start its trial. Nothing runs yet, but the cluster requires the pause before a trial.
-    operation.offer(id, &cluster.definition_store().read(id)?)?;
+    operation.offer(id, &context.definition_store().read(id)?)?;
     operation.pause()?;
     operation.act(Action::Try)?;
     let original_to_compare = None;
-    match await_start(cluster, &operation, original_to_compare)? {
-        StartOutcome::Passed | StartOutcome::Untested => await_placement(cluster),
+    match await_start(context, &operation, original_to_compare)? {
+        StartOutcome::Passed | StartOutcome::Untested => await_placement(context),
         StartOutcome::Failed { why }
         | StartOutcome::TakenBack { why }
-        | StartOutcome::Halted { why, .. } => Err(not_running_error(cluster.app_name, &why)),
+        | StartOutcome::Halted { why, .. } => Err(not_running_error(context.app_name, &why)),
     }
 }
 
 /// Waits until the application runs and has its standbys. A failure does not remove the application.
-fn await_placement(cluster: &AppContext<'_>) -> Result<Placement, Error> {
-    await_running(cluster, |why| not_running_error(cluster.app_name, why))?;
-    await_standbys(cluster)
+fn await_placement(context: &AppContext<'_>) -> Result<Placement, Error> {
+    await_running(context, |why| not_running_error(context.app_name, why))?;
+    await_standbys(context)
 }
 
 /// The plan to take over an application of this machine.
 pub struct Addition<'a> {
-    cluster: &'a AppContext<'a>,
+    context: &'a AppContext<'a>,
     request: &'a Request,
     /// The approval that is left if an application of this name was removed earlier.
     last_approval: Option<Approval>,
@@ -283,8 +205,8 @@ pub struct Addition<'a> {
 impl Addition<'_> {
     /// The plan as text for the user.
     pub fn describe(&self) -> String {
-        let Self { cluster, adoption, ties, .. } = self;
-        let name = cluster.app_name;
+        let Self { context, adoption, ties, .. } = self;
+        let name = context.app_name;
         let after_failure = match adoption.obstacle_to_holding_clients() {
             None => "Clients wait for its first passed check. If it does not work as before, the original runs again.\nIf it connects to anything but itself before that, clients may come that way, so it stays added in any case.".to_owned(),
             Some(why) => format!(
@@ -302,54 +224,54 @@ impl Addition<'_> {
                 adoption.expected_downtime().as_secs()
             )
         };
-        plan::describe_adoption(cluster, adoption, ties) + &steps
+        plan::describe_adoption(context, adoption, ties) + &steps
     }
 
-    /// Carries out the plan, and returns where the application runs. That text also says where the original files are
-    /// kept.
+    /// Carries out the plan. The result has a text for the user, which says where the original files are kept and where
+    /// the application runs.
     pub fn run(self) -> Result<Placement, Error> {
-        let Self { cluster, request, last_approval, mut definition, adoption, ties } = self;
-        cluster.enable_service()?;
-        cluster.record_app_version(&request.given)?;
-        cluster.with_step("storing the definition", || {
-            adoption.store_project(&cluster.definition_store(), &mut definition)
+        let Self { context, request, last_approval, mut definition, adoption, ties } = self;
+        context.enable_service()?;
+        context.record_app_version(&request.given)?;
+        context.with_step("storing the definition", || {
+            adoption.store_project(&context.definition_store(), &mut definition)
         })?;
         // A definition that is too large is refused before anything is stopped.
-        cluster.definition_store().encode(&definition)?;
+        context.definition_store().encode(&definition)?;
         // The application starts where its data are, so those that have to share its machine come here first.
-        neighbours::move_tied_here(cluster, &ties)?;
-        adopt(cluster, &adoption, definition, last_approval.as_ref())?;
-        let placement = await_standbys(cluster)?;
+        neighbours::move_tied_here(context, &ties)?;
+        adopt(context, &adoption, definition, last_approval.as_ref())?;
+        let placement = await_standbys(context)?;
         Ok(Placement { text: plan::describe_originals(&adoption) + &placement.text, ..placement })
     }
 }
 
 /// Copies the data, replaces the original by the guarded application, and waits until that works or has been undone.
 fn adopt(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     adoption: &Adoption,
     mut definition: Definition,
     last_approval: Option<&Approval>,
 ) -> Result<(), Error> {
-    let name = cluster.app_name;
-    let operation = begin(cluster, last_approval)?;
+    let name = context.app_name;
+    let operation = begin(context, last_approval)?;
 
     // Copy most of the data while the original runs.
     let undo_plan = adoption.undo_plan(operation.release, revision_of(last_approval));
-    let transfer = adoption.begin_transfer(&mut definition, &cluster.copy_progress());
-    cluster.observer.progress(""); // Clears the progress line, also before an error is reported.
+    let transfer = adoption.begin_transfer(&mut definition, &context.copy_progress());
+    context.observer.clear_progress();
     let mut transfer = transfer?;
 
     // Put the undo plan on the local disk, so that the original can be started again even if this process dies.
     let stored_undo_plan = if adoption.has_something_to_restore() {
-        Some(undo_plan.store(&cluster.installation())?)
+        Some(undo_plan.store(&context.installation())?)
     } else {
         None
     };
 
     // The downtime: stop the original, copy the rest, and ask the cluster to start the new definition on trial.
     if !adoption.is_plain() {
-        cluster.observer.print_line(&format!(
+        context.observer.print_line(&format!(
             "stopping {name}; if this is interrupted, the cluster finishes the addition or takes it back"
         ));
     }
@@ -363,42 +285,42 @@ fn adopt(
         // closure's.
         let id = operation.while_writing(|| {
             adoption.stop_original()?;
-            adoption.complete_transfer(&mut transfer, &definition, &cluster.copy_progress())?;
+            adoption.complete_transfer(&mut transfer, &definition, &context.copy_progress())?;
             // Code in replicated folders is hashed on the mount, where it has only just arrived.
-            definition.code_fingerprint = Some(adoption.code());
+            definition.code_fingerprint = Some(adoption.code_fingerprint());
             // The definition is stored last, so that it is never on the mount without all its data.
-            cluster.definition_store().write(&definition)
+            context.definition_store().write(&definition)
         })??;
         operation.offer(&id, &definition)?;
         operation.act(Action::Try)
     };
     let switched = switch();
-    cluster.observer.progress("");
+    context.observer.clear_progress();
 
     // Wait for the end of the trial. If the switch has failed, make the cluster undo the operation instead.
     let outcome = match switched {
-        Ok(_) => await_start(cluster, &operation, Some(adoption)),
+        Ok(_) => await_start(context, &operation, Some(adoption)),
         Err(failure) => {
-            operation.take_back(Action::Fail { why: one_line(&failure.to_string()) });
+            operation.abort_with(Action::Fail { why: one_line(&failure.to_string()) });
             Err(failure)
         }
     };
     if let Some(stored) = stored_undo_plan
-        && let Err(failure) = original::restart_if_taken_back(cluster, stored)
+        && let Err(failure) = original::restart_if_taken_back(context, stored)
     {
-        cluster.observer.print_line(&format!("{failure}; {SERVICE} goes on with that"));
+        context.observer.print_line(&format!("{failure}; {SERVICE} goes on with that"));
     }
 
-    await_added(cluster, adoption, outcome?)
+    await_added(context, adoption, outcome?)
 }
 
 /// Turns the outcome of the trial into the command's result, and watches an application that has passed it.
 fn await_added(
-    cluster: &AppContext<'_>,
+    context: &AppContext<'_>,
     adoption: &Adoption,
     outcome: StartOutcome,
 ) -> Result<(), Error> {
-    let name = cluster.app_name;
+    let name = context.app_name;
     let to_error = |why: &str| not_running_error(name, why);
     match outcome {
         // The cluster has undone the addition.
@@ -408,10 +330,11 @@ fn await_added(
         }
         // The trial has failed, but clients may have written already, so the application stays added.
         StartOutcome::Failed { why } => Err(to_error(&why)),
-        // A command without replicated directories only has to run. Anything else is watched until it runs steadily.
+        // It has passed its trial, or was not started for one. A command without replicated directories then only has
+        // to run. Anything else is watched until it runs steadily.
         StartOutcome::Passed | StartOutcome::Untested if adoption.is_plain() => {
-            await_running(cluster, to_error)
+            await_running(context, to_error)
         }
-        StartOutcome::Passed | StartOutcome::Untested => await_steadiness(cluster, to_error),
+        StartOutcome::Passed | StartOutcome::Untested => await_steadiness(context, to_error),
     }
 }

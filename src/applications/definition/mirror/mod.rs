@@ -6,8 +6,10 @@
 //! 1. [`Mirror::pass`] copies what has changed since the pass before. It is repeated while the application runs.
 //! 2. Optionally, [`Mirror::convert`] makes the mount turn a large copied SQLite file into a replicated database. That
 //!    is slow, and would otherwise happen at the application's start. Further passes update such a *converted* database
-//!    page by page, through a [`DatabaseCopy`].
+//!    page by page, see [`converted`].
 //! 3. [`Mirror::final_pass`] makes the copy exact, once the application has stopped.
+//!
+//! This file decides what a pass has to copy or remove, and [`single_entry`] copies one file or link.
 //!
 //! # Rules
 //!
@@ -20,39 +22,31 @@
 //!   is that of the stopped original. Otherwise the original's files are copied again. Without this, the application
 //!   could start on a mix of several states, or without its last commits.
 
+mod converted;
+mod single_entry;
+
+use self::converted::Converted;
+pub(super) use self::single_entry::copy_owner_mode_and_time;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, Metadata};
-use std::hash::{BuildHasher, RandomState};
-use std::io::{self, Read};
-use std::os::unix::fs::{
-    DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, lchown, symlink,
-};
+use std::hash::RandomState;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
-
-use super::database_copy::{DatabaseCopy, SUFFIXES, is_large_database};
 use litefs_py_base::parallel::in_parallel;
 use litefs_py_base::procfs::pids;
 use litefs_py_guard::error::{GuardError, failed};
 use litefs_py_guard::gaps::is_database;
 use litefs_py_guard::observation::{FileId, written_files};
 use litefs_py_guard::paths::is_mounted;
-use litefs_py_guard::tree::{
-    BLOCK_BYTES, MOUNT_THREADS, TreeSize, join, remove_all, unless_removed, walk,
-};
-use litefs_py_store::beside;
-
-/// How much of a file is read at once. A *block* of [`BLOCK_BYTES`] is the unit in which files are compared and written.
-const BUFFER_BYTES: usize = 16 * BLOCK_BYTES;
+use litefs_py_guard::tree::{MOUNT_THREADS, TreeSize, join, remove_all, walk};
 
 /// How old a file's last change has to be for it to count as settled. Some file systems store only whole seconds.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
-
-/// The longest list of the names of extended attributes, and the longest value (xattr(7)).
-const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// A callback for progress. Its arguments are the name of what is being copied, the bytes done, and the total bytes.
 pub type Progress<'a> = &'a (dyn Fn(&str, u64, u64) + Sync);
@@ -66,13 +60,6 @@ struct Entry {
     link_to: Option<PathBuf>,
     /// The hash of each block that was copied. It is empty unless this is a regular file whose content was read.
     block_hashes: Vec<u64>,
-}
-
-/// A database that the mount has converted.
-struct Converted {
-    copy: DatabaseCopy,
-    /// The original and the files beside it, as the previous pass has found them.
-    files: Vec<Entry>,
 }
 
 /// The copy of one directory or file, with what the previous pass has learnt about the original.
@@ -97,18 +84,6 @@ impl Entry {
     }
 }
 
-/// The paths of a database and of SQLite's files beside it, beginning with the database itself.
-fn files_of(database: &Path) -> impl Iterator<Item = PathBuf> {
-    [""].into_iter().chain(SUFFIXES).map(|suffix| beside(database, suffix))
-}
-
-/// Whether the database exists, and all its files are regular files without further hard links.
-fn has_regular_files(entries: &BTreeMap<PathBuf, Entry>, database: &Path) -> bool {
-    let mut files = files_of(database).filter_map(|relative| entries.get(&relative));
-    entries.contains_key(database)
-        && files.all(|entry| entry.metadata.is_file() && entry.metadata.nlink() == 1)
-}
-
 /// Whether both describe the same inode, with the same size and timestamps.
 fn is_unchanged(now: &Metadata, earlier: &Metadata) -> bool {
     let stamp = |metadata: &Metadata| {
@@ -126,51 +101,6 @@ fn is_unchanged(now: &Metadata, earlier: &Metadata) -> bool {
 
 fn is_database_or_wal(path: &Path) -> bool {
     path.as_os_str().as_encoded_bytes().ends_with(b"-wal") || is_database(path)
-}
-
-/// Copies the extended attributes, except those that the destination's file system refuses.
-fn copy_xattrs(from: &Path, to: &Path) {
-    // With an empty buffer, the call only returns the size of the list. Most files have no attributes.
-    if !rustix::fs::llistxattr(from, &mut [0_u8; 0][..]).is_ok_and(|len| len > 0) {
-        return;
-    }
-    let mut names = vec![0_u8; XATTR_BYTES_MAX];
-    let mut value = vec![0_u8; XATTR_BYTES_MAX];
-    let len = rustix::fs::llistxattr(from, &mut names[..]).unwrap_or(0);
-    for name in names[..len].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
-        if let Ok(len) = rustix::fs::lgetxattr(from, name, &mut value[..]) {
-            let _ = rustix::fs::lsetxattr(to, name, &value[..len], XattrFlags::empty());
-        }
-    }
-}
-
-/// Gives `to` the owner, the mode and the modification time of `metadata`. It makes only the calls that change something,
-/// because each is a replicated commit on the mount.
-pub(super) fn copy_attributes(metadata: &Metadata, to: &Path) -> io::Result<()> {
-    let present = to.symlink_metadata()?;
-    let changes_owner = (present.uid(), present.gid()) != (metadata.uid(), metadata.gid())
-        && rustix::process::geteuid().is_root();
-    if changes_owner {
-        lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
-    }
-    // A new owner clears the set-ID bits (chown(2)).
-    if !metadata.is_symlink()
-        && (present.mode() != metadata.mode() || (changes_owner && metadata.mode() & 0o6000 != 0))
-    {
-        fs::set_permissions(to, metadata.permissions())?;
-    }
-    if (present.mtime(), present.mtime_nsec()) != (metadata.mtime(), metadata.mtime_nsec()) {
-        let time = Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() };
-        let times = Timestamps { last_access: time, last_modification: time };
-        rustix::fs::utimensat(CWD, to, &times, AtFlags::SYMLINK_NOFOLLOW)?;
-    }
-    Ok(())
-}
-
-/// Reads the next [`BUFFER_BYTES`] into `buffer`, or fewer if the file ends first. Returns how many it has read.
-fn fill_buffer(file: &File, buffer: &mut Vec<u8>) -> io::Result<usize> {
-    buffer.clear();
-    file.take(BUFFER_BYTES as u64).read_to_end(buffer)
 }
 
 impl Mirror {
@@ -204,55 +134,6 @@ impl Mirror {
             target.parent().iter().try_for_each(fs::create_dir_all)?;
             fs::rename(&self.to, target)?;
             target.clone_into(&mut self.to);
-        }
-        Ok(())
-    }
-
-    /// The relative paths of the databases that are worth converting in advance, because the mount would take long for
-    /// them.
-    pub fn large_databases(&self) -> Vec<PathBuf> {
-        let is_large = |(relative, entry): &(&PathBuf, &Entry)| {
-            let from = join(&self.from, relative);
-            // The relative path is empty if the original is this one file. That is not converted.
-            relative.file_name().is_some()
-                && is_large_database(&from, &entry.metadata)
-                && has_regular_files(&self.copied, relative)
-                && DatabaseCopy::is_possible(&from)
-        };
-        self.copied.iter().filter(is_large).map(|(relative, _)| relative.clone()).collect()
-    }
-
-    /// Converts the copy of one of the [`Self::large_databases`]. If the mount refuses, the copy stays an ordinary
-    /// file. In both cases, it needs another pass.
-    pub fn convert(&mut self, relative: &Path, progress: Progress<'_>) -> Result<(), GuardError> {
-        // The converted database will include the commits of the WAL, so remove the copies of SQLite's files beside it.
-        for side_file in files_of(relative).skip(1) {
-            if self.copied.remove(&side_file).is_some() {
-                let path = join(&self.to, &side_file);
-                remove_all(&path).map_err(failed("remove", &path))?;
-            }
-        }
-        // That changes the modification time of the copy's directory, so the next pass has to set it again.
-        if let Some(directory) = relative.parent().and_then(|parent| self.copied.get_mut(parent)) {
-            directory.is_settled = false;
-        }
-        let Some(mut file) = self.copied.remove(relative) else { return Ok(()) };
-        let from = join(&self.from, relative);
-        progress(&format!("converting {}", from.display()), 0, file.metadata.len());
-        match DatabaseCopy::convert(&from, &join(&self.to, relative), &file.block_hashes) {
-            Ok(copy) => {
-                self.converted.insert(relative.to_owned(), Converted { copy, files: Vec::new() });
-            }
-            Err(error) => {
-                tracing::warn!(%error, "a database is converted only when it is first opened");
-                file.is_settled = false;
-                // The attempt may have changed the copy's header. Invert the hash of the first block, so that it does
-                // not match, and the next pass copies that block again.
-                if let Some(hash) = file.block_hashes.first_mut() {
-                    *hash = !*hash;
-                }
-                self.copied.insert(relative.to_owned(), file);
-            }
         }
         Ok(())
     }
@@ -382,50 +263,6 @@ impl Mirror {
         Ok(())
     }
 
-    /// Updates the converted databases, and takes their files out of `present`. A database that cannot be updated is
-    /// removed from the copy. Its files stay in `present`, so that they are copied as ordinary ones.
-    fn update_converted(
-        &mut self,
-        present: &mut BTreeMap<PathBuf, Entry>,
-        progress: Progress<'_>,
-    ) -> io::Result<()> {
-        for (relative, Converted { mut copy, files }) in std::mem::take(&mut self.converted) {
-            // `now[0]` is the database itself, provided that `has_regular_files` holds.
-            let now: Vec<_> = files_of(&relative).filter_map(|file| present.get(&file)).collect();
-            let shows_no_change = now.len() == files.len()
-                && files.iter().zip(&now).all(|(previous, now)| previous.shows_no_change(now));
-            // `is_exact` means that the previous pass has left the copy with the checksum of the original.
-            let mut is_usable = has_regular_files(present, &relative);
-            if is_usable && !(shows_no_change && copy.is_exact()) {
-                is_usable = self.write_changed_pages(&mut copy, &now[0].metadata, progress);
-            }
-            if is_usable {
-                self.copy_metadata(&relative, &now[0].metadata)?;
-                let files = files_of(&relative).filter_map(|file| present.remove(&file)).collect();
-                self.converted.insert(relative, Converted { copy, files });
-            } else {
-                remove_all(&join(&self.to, &relative))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Writes the changed pages of a converted database. Returns whether the copy is still usable.
-    fn write_changed_pages(
-        &self,
-        copy: &mut DatabaseCopy,
-        metadata: &Metadata,
-        progress: Progress<'_>,
-    ) -> bool {
-        let done_bytes = AtomicU64::new(0);
-        let advance = |bytes| {
-            let done = done_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-            progress(&self.label, done.min(metadata.len()), metadata.len());
-        };
-        let warn = |error: &_| tracing::warn!(%error, "a database is copied again");
-        copy.copy_changes(&self.hasher, &advance).inspect_err(warn).is_ok()
-    }
-
     /// Removes the entries of the copy that are gone from the original, or that cannot be updated in place.
     fn remove_outdated(&mut self, present: &BTreeMap<PathBuf, Entry>) -> io::Result<()> {
         let is_kept = |relative: &PathBuf, previous: &Entry| {
@@ -476,115 +313,6 @@ impl Mirror {
         }
         Ok(())
     }
-
-    /// Copies a file, a symbolic link or a special file. Returns the hashes of its blocks, or `None` if the original
-    /// has been removed meanwhile.
-    fn copy_entry(
-        &self,
-        relative: &Path,
-        metadata: &Metadata,
-        advance: &dyn Fn(u64),
-    ) -> io::Result<Option<Vec<u64>>> {
-        let from = join(&self.from, relative);
-        let to = join(&self.to, relative);
-        let mut hashes = Vec::new();
-        if metadata.is_symlink() {
-            let Some(target) = unless_removed(fs::read_link(&from))? else { return Ok(None) };
-            symlink(target, &to)?;
-        } else if metadata.is_file() {
-            // Only the top (the empty path) may be a symbolic link. The flags guard against an entry that has become a
-            // link or a FIFO since it was listed.
-            let no_follow = if relative == Path::new("") { 0 } else { libc::O_NOFOLLOW };
-            let opened =
-                File::options().read(true).custom_flags(no_follow | libc::O_NONBLOCK).open(&from);
-            let Some(source) = unless_removed(opened)? else { return Ok(None) };
-            hashes = self.copy_blocks(&source, relative, metadata, advance)?;
-        } else {
-            let mode = Mode::from_raw_mode(metadata.mode());
-            rustix::fs::mknodat(
-                CWD,
-                &to,
-                FileType::from_raw_mode(metadata.mode()),
-                mode,
-                metadata.rdev(),
-            )?;
-        }
-        self.copy_metadata(relative, metadata).map(|()| Some(hashes))
-    }
-
-    /// Writes the blocks of `source` that differ from the previous pass, and returns the hashes of all its blocks.
-    ///
-    /// If the original has holes, new blocks of zeros become holes. Other files get none, because a program may take a
-    /// file with holes for unfinished (`monitor.c` of `minidlna`).
-    fn copy_blocks(
-        &self,
-        source: &File,
-        relative: &Path,
-        metadata: &Metadata,
-        advance: &dyn Fn(u64),
-    ) -> io::Result<Vec<u64>> {
-        let previous_hashes = self.copied.get(relative).map(|previous| &previous.block_hashes[..]);
-        let is_new_file = previous_hashes.is_none();
-        let open = || {
-            File::options()
-                .write(true)
-                .create(is_new_file)
-                .mode(metadata.mode() & 0o777)
-                .open(join(&self.to, relative))
-        };
-        // An existing copy is opened only once a block differs.
-        let mut target = if is_new_file { Some(open()?) } else { None };
-        // stat(2) counts in units of 512 bytes.
-        let has_holes = metadata.blocks() * 512 < metadata.len();
-        let mut hashes = Vec::new();
-        let mut buffer = Vec::with_capacity(BUFFER_BYTES.min(metadata.len() as usize + 1));
-        let mut offset = 0;
-        while fill_buffer(source, &mut buffer)? > 0 {
-            for block in buffer.chunks(BLOCK_BYTES) {
-                let hash = self.hasher.hash_one(block);
-                let block_number = hashes.len();
-                let needs_no_write =
-                    match previous_hashes.and_then(|previous| previous.get(block_number)) {
-                        Some(previous_hash) => *previous_hash == hash,
-                        None => has_holes && block.iter().all(|byte| *byte == 0),
-                    };
-                if !needs_no_write {
-                    let file = match &target {
-                        Some(file) => file,
-                        None => target.insert(open()?),
-                    };
-                    file.write_all_at(block, offset)?;
-                }
-                hashes.push(hash);
-                offset += block.len() as u64;
-            }
-            advance(buffer.len() as u64);
-            // Stop after a short read. If the file grows meanwhile, more data would no longer be aligned to blocks.
-            if buffer.len() < BUFFER_BYTES {
-                break;
-            }
-        }
-
-        // Set the length, which can change without any write: the original may have shrunk, or have grown by a hole.
-        let has_changed = target.is_some() || previous_hashes != Some(&hashes[..]);
-        if has_changed {
-            let file = target.map_or_else(open, Ok)?;
-            if file.metadata()?.len() != offset {
-                file.set_len(offset)?;
-            }
-            // The mount replicates a file when it is synced or closed. Only the sync reports an error of that, because
-            // dropping a `File` ignores one.
-            file.sync_all()?;
-        }
-        Ok(hashes)
-    }
-
-    /// Gives an entry of the copy the attributes of the original.
-    fn copy_metadata(&self, relative: &Path, metadata: &Metadata) -> io::Result<()> {
-        let to = join(&self.to, relative);
-        copy_xattrs(&join(&self.from, relative), &to);
-        copy_attributes(metadata, &to)
-    }
 }
 
 /// Copies a directory or a file to which nothing writes, in one pass, and syncs the copy.
@@ -603,7 +331,11 @@ pub fn copy_all(
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use super::*;
+    use litefs_py_guard::tree::BLOCK_BYTES;
+    use litefs_py_store::beside;
 
     /// Each entry's name, mode, time and content, and how many names its file has.
     fn listing(top: &Path) -> BTreeMap<PathBuf, String> {
