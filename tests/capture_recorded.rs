@@ -219,7 +219,7 @@ impl Replay {
         let capture = self.wal.as_mut().expect("a write under byte 120");
         let wal = self.files.get(&WAL).map_or_default(Vec::as_slice);
         let event = capture.on_write(&wal, offset, data).unwrap();
-        self.tip = capture.tip();
+        self.tip = capture.committed_end();
         match event {
             WalEvent::Pass => None,
             WalEvent::Repeat => {
@@ -237,8 +237,8 @@ impl Replay {
                 self.counts.unsalted += usize::from(self.unsalted);
                 self.page_size = Some(transaction.page_size);
                 let mut image = self.image.clone();
-                image.resize(transaction.pages as usize * size, 0);
-                for (page, frame) in transaction.latest {
+                image.resize(transaction.database_pages as usize * size, 0);
+                for (page, frame) in transaction.latest_frames {
                     let from = frame_offset(size as u32, frame) as usize + FRAME_HEADER_SIZE;
                     let to = (page as usize - 1) * size;
                     image[to..to + size].copy_from_slice(&after[from..from + size]);

@@ -68,7 +68,7 @@ pub struct Deployment<'a> {
 /// Fails unless there is a backup, or else room for a local copy of the application's data.
 pub fn check_can_save(context: &AppContext<'_>, settings: &Settings) -> Result<(), Error> {
     let copies = context.installation().undo_directory();
-    if context.has_backup() || has_room_for_copy(&settings.data(), &copies) {
+    if context.has_backup() || has_room_for_copy(&settings.app_directory(), &copies) {
         return Ok(());
     }
     Err(Error::Config(format!(
@@ -124,7 +124,7 @@ impl<'a> Deployment<'a> {
         let context = self.context;
         self.operation.offer(id, definition)?;
         self.is_code_replaced =
-            self.present.why_code_is_replaced(definition, &self.settings.data()).is_some();
+            self.present.why_code_is_replaced(definition, &self.settings.app_directory()).is_some();
         // Only a Compose project has images.
         if definition.project.is_none() {
             return Ok(());
@@ -150,7 +150,7 @@ impl<'a> Deployment<'a> {
         if context.has_backup() {
             context.node.back_up_moment(directory.as_ref())?;
             self.saving = Saving::Backup;
-        } else if self.settings.data().exists() {
+        } else if self.settings.app_directory().exists() {
             let copy = VerifiedCopy::begin(context, directory, self.operation.release)?;
             self.saving = Saving::Copy(Box::new(copy));
         }

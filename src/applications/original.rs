@@ -11,7 +11,7 @@ use litefs_py_base::releases::ReleaseOutcome;
 
 /// Carries out or removes the undo plan that an earlier addition has left on this machine, if there is one.
 pub fn finish_interrupted_addition(context: &AppContext<'_>) -> Result<(), Error> {
-    StoredUndoPlan::take(&context.installation())?
+    StoredUndoPlan::lock_and_read(&context.installation())?
         .map_or(Ok(()), |stored| restart_if_taken_back(context, stored))
 }
 
@@ -30,7 +30,7 @@ pub fn restart_if_taken_back(
     }
     let approval = context.approval()?;
     let is_taken_back = history
-        .numbered(undo_plan.release)
+        .release_by_number(undo_plan.release)
         .is_some_and(|it| it.outcome == ReleaseOutcome::TakenBack);
     if !is_taken_back || approval.as_ref().is_some_and(|it| it.definition.is_some()) {
         return Ok(stored.remove()?);

@@ -48,7 +48,7 @@ fn describe_workload(adoption: &Adoption) -> Vec<String> {
 /// The main part of the plan of an addition or an update. `ties` are the applications that have to run on the same
 /// machine.
 pub fn describe_adoption(context: &AppContext<'_>, adoption: &Adoption, ties: &Ties) -> String {
-    let data = adoption.settings().data();
+    let data = adoption.settings().app_directory();
     let places = adoption.places.iter().map(|(place, content)| match content {
         InitialContent::Copy(extent) => {
             format!("{} ({} to copy)", place.label, describe_size(*extent))
@@ -114,7 +114,7 @@ fn notes(context: &AppContext<'_>, adoption: &Adoption) -> Vec<String> {
         let user = adoption.settings().user.as_deref().unwrap_or(default_user);
         notes.push(format!(
             "the command runs as {user} in /, and finds {} in LITEFS_PY_APP_DATA",
-            adoption.settings().data().display()
+            adoption.settings().app_directory().display()
         ));
         // Warn of arguments that name a file relative to the present directory.
         let arguments = words.iter().skip(1).map(Path::new);

@@ -118,10 +118,10 @@ fn describe(
         let copy_step = format!("Its data will be copied to {}.\n", directory.display());
         steps += &copy_step;
         // A service also gets its data back at the paths where it had them before it was added.
-        steps.extend(handback.replaced().map(|(_, original)| {
+        steps.extend(handback.places_with_usual_paths().map(|(_, original)| {
             format!("{0} will get the present data, and this machine's old files stay in {0}{ASIDE_SUFFIX}.\n", original.display())
         }));
-        copy_fills_usual_paths = handback.replaced().next().is_some();
+        copy_fills_usual_paths = handback.places_with_usual_paths().next().is_some();
     }
     // When the application was added, data on the mount may have taken the place of its own directories and files.
     let has_taken_paths = context

@@ -68,7 +68,7 @@ pub(crate) fn forget_expired(
     new_history: &ReleaseHistory,
 ) {
     let expired =
-        old_history.releases.iter().filter(|it| new_history.numbered(it.number).is_none());
+        old_history.releases.iter().filter(|it| new_history.release_by_number(it.number).is_none());
     let points = expired.filter_map(|release| {
         let saved = old_history.saved.get(&release.number)?;
         // `until_entry` marks the end of the application's stop, and a rolling update has no stop.

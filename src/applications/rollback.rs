@@ -79,7 +79,7 @@ fn find_data(
             is_by_time: saved.is_none() && chosen.successor.is_some(),
         });
     }
-    if let Some(successor) = chosen.successor.and_then(|number| history.numbered(number)) {
+    if let Some(successor) = chosen.successor.and_then(|number| history.release_by_number(number)) {
         let path = context.installation().undo_copy(successor.number);
         if successor.node == context.config.node.name && path.exists() {
             return Ok(DataSource::Copy { path, at_ms: successor.began_ms, saved: saved.cloned() });
@@ -174,7 +174,7 @@ impl<'a> RollbackPlan<'a> {
         // A definition does not contain the program of a command or a service. If that has been overwritten, the
         // rollback would run the new program.
         if !request.force
-            && let Some(why) = definition.why_code_is_replaced(&present, &settings.data())
+            && let Some(why) = definition.why_code_is_replaced(&present, &settings.app_directory())
         {
             return Err(Error::Conflict(format!(
                 "cannot bring back the code of release {number} of {name}, because {why} since; nothing was stopped; put that code back on each machine, and repeat this with --force"
@@ -293,7 +293,9 @@ impl<'a> RollbackPlan<'a> {
             // The present data are not saved, because a new local copy would replace the one that is being restored.
             DataSource::Copy { path, at_ms, saved } => deployment.switch(|operation| {
                 announce_change(operation, *at_ms)?;
-                if let Some(kept) = local_copy::restore(path, &settings.data(), saved.as_ref())? {
+                if let Some(kept) =
+                    local_copy::restore(path, &settings.app_directory(), saved.as_ref())?
+                {
                     context.observer.print_line(&format!(
                         "the data that this has replaced are in {}",
                         kept.display()

@@ -45,8 +45,7 @@ impl DatabaseVersion {
 
 /// The states of all databases that have pages, as of the Raft log entry `index`.
 #[derive(Debug, Clone, Default)]
-// RENAME Committed -> CommittedVersions
-pub struct Committed {
+pub struct CommittedVersions {
     pub index: u64,
     pub databases: BTreeMap<DatabaseName, DatabaseVersion>,
     /// Whether the log has *records* that the tree lacks. A record is a change of a file that goes into the log at
@@ -57,8 +56,7 @@ pub struct Committed {
 
 /// A guard that holds back new commits. The leader puts no transaction into its log until all clones of it are dropped,
 /// or some milliseconds have passed.
-// RENAME Pause -> PauseGuard
-pub type Pause = Arc<dyn Send + Sync>;
+pub type PauseGuard = Arc<dyn Send + Sync>;
 
 /// A list of blocks of the tree.
 pub struct BlockList {
@@ -84,21 +82,20 @@ pub trait Cluster: Send + Sync {
     /// Holds back new commits. Returns once the transactions that were under way can be read, and the tree has all
     /// changes of files. The pause may time out early, so the caller has to check which transaction it then reads of each
     /// database.
-    fn pause(&self) -> Pause;
+    fn pause(&self) -> PauseGuard;
 
     /// The index of the last log entry that this node has applied.
     fn index(&self) -> u64;
 
     /// The states of the databases as of that entry.
-    fn committed(&self) -> Committed;
+    fn committed(&self) -> CommittedVersions;
 
     /// The states that the databases had when this node began to lead. No upload by the leader of the earlier `term` can
     /// have a later state. So where the backup has these states already, no late upload can add anything to it.
     ///
     /// Returns `None` unless this process has been in contact with a leader since that term. A cluster that was started
     /// from copied disks has not, and must not add its own history to the files of the original.
-    // RENAME inherited_from -> versions_at_election
-    fn inherited_from(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>>;
+    fn versions_at_election(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>>;
 
     /// Milliseconds since 1970, by the clocks of the quorum as [`Cluster::compare_clocks`] last found them.
     fn now_ms(&self) -> i64;

@@ -58,8 +58,7 @@ pub struct DrillFindings {
     pub covers_all_databases: bool,
     /// How many databases were restored and found intact.
     #[serde(rename = "proven")]
-    // RENAME proven -> intact_count
-    pub proven: usize,
+    pub intact_count: usize,
     /// What went wrong first.
     pub failure: Option<String>,
     /// The databases that cannot be restored, and so need a new full copy.
@@ -145,7 +144,7 @@ impl Drill<'_> {
                     Some(why) => self.findings.note_failure(format!(
                         "SQLite finds {name} damaged, as the cluster has it: {why}"
                     )),
-                    None => self.findings.proven += 1,
+                    None => self.findings.intact_count += 1,
                 },
                 Err(error) => {
                     self.findings.note_failure(error.to_string());
@@ -350,12 +349,12 @@ fn check_kept_copies(
             let Some(content) = &copy.content else { continue };
             let is_todays_turn = index == day % history.copies.len();
             // Trying to read a missing file produces the error that reports it.
-            let is_missing = !stored_files.contains(&format!("{}.ltx", content.file));
+            let is_missing = !stored_files.contains(&format!("{}.ltx", content.pages_stem));
             // A damaged copy cannot be uploaded again, so the scheduled drills report it only once.
             if options.is_exhaustive || ((is_todays_turn || is_missing) && !content.is_damaged) {
                 let read = read_kept_copy(target, content, copy.position);
                 if let Some(error) = damage_in(read)? {
-                    findings.damaged_copies.push((name.clone(), content.file.clone()));
+                    findings.damaged_copies.push((name.clone(), content.pages_stem.clone()));
                     damage.get_or_insert(error);
                 }
             }
@@ -363,7 +362,7 @@ fn check_kept_copies(
             if options.is_exhaustive || !content.lacks_blocks {
                 let checked = check_copy_has_blocks(target, content, &stored_block_ids);
                 if let Some(error) = damage_in(checked)? {
-                    findings.incomplete_copies.push(content.file.clone());
+                    findings.incomplete_copies.push(content.pages_stem.clone());
                     damage.get_or_insert(error);
                 }
             }

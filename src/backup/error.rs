@@ -29,8 +29,7 @@ pub enum BackupError {
         "{url:?} is not a valid target: write file:// and the path of a directory, such as file:///mnt/backup, \
          or s3://BUCKET/PREFIX"
     )]
-    // RENAME Url -> InvalidUrl
-    Url { url: String },
+    InvalidUrl { url: String },
     #[error(
         "{url:?} is not a valid target: {why}; write s3://BUCKET/PREFIX?region=REGION, or \
          s3://BUCKET/PREFIX?endpoint=https://HOST:9000"
@@ -50,8 +49,7 @@ pub enum BackupError {
     KeyFile { path: PathBuf, why: String },
     /// The target is encrypted otherwise than the settings say.
     #[error("{place} {why}")]
-    // RENAME Key -> WrongKey
-    Key { place: String, why: &'static str },
+    WrongKey { place: String, why: &'static str },
     #[error("{} is not there; is its disk mounted?", path.display())]
     NoDirectory { path: PathBuf },
 
@@ -138,8 +136,7 @@ pub enum BackupError {
         "the backup has only an older state than was asked for: {why}; to take that state, name its time, {}",
         rfc3339(*time_ms)
     )]
-    // RENAME Older -> OnlyOlderState
-    Older { time_ms: i64, why: Shortfall },
+    OnlyOlderState { time_ms: i64, why: Shortfall },
 
     // Named restore points.
     #[error(
@@ -162,8 +159,7 @@ pub enum Shortfall {
     Outage { since_ms: i64 },
     /// The database has a later state, but no restore point combines that with the other databases.
     #[error("it has {name} as of {}, but only for a restore by itself", utc(*time_ms))]
-    // RENAME LaterAlone -> LaterStateOfOneDatabase
-    LaterAlone { name: DatabaseName, time_ms: i64 },
+    LaterStateOfOneDatabase { name: DatabaseName, time_ms: i64 },
     #[error("beyond backup.keep, only daily, weekly, monthly and named states are kept")]
     Expired,
 }

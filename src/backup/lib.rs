@@ -29,8 +29,8 @@ mod tests;
 mod upload;
 
 pub use cluster::{
-    BlockList, ChangeTracker, Cluster, Committed, DatabaseVersion, Pause, ReadTransaction,
-    agreed_offset_ms,
+    BlockList, ChangeTracker, Cluster, CommittedVersions, DatabaseVersion, PauseGuard,
+    ReadTransaction, agreed_offset_ms,
 };
 pub use drill::{DrillFindings, DrillOptions, drill};
 pub use error::{BackupError, Shortfall};

@@ -98,8 +98,7 @@ pub fn make_directory_with_mode(path: &Path, mode: u32) -> io::Result<()> {
 /// Otherwise btrfs writes every change to a new place. On a full disk that fails even where space was reserved, and a
 /// process that writes to a memory mapping gets a SIGBUS. btrfs then has no checksums of these files, but the daemon
 /// does. Other file systems overwrite in place anyway, or ignore this.
-// RENAME overwrite_in_place -> disable_copy_on_write
-pub fn overwrite_in_place(directory: &Path) {
+pub fn disable_copy_on_write(directory: &Path) {
     let Ok(directory) = File::open(directory) else { return };
     if let Ok(flags) = ioctl_getflags(&directory)
         && !flags.contains(IFlags::NOCOW)

@@ -177,8 +177,7 @@ impl BlockStore {
     ///
     /// Returns `None` if the file is missing or damaged, or if several files have this id. A restored or recovered cluster
     /// gives out ids again, so that can happen.
-    // RENAME read_expired -> read_by_id
-    pub fn read_expired(&self, id: BlockId) -> Result<Option<Content>, BlockError> {
+    pub fn read_by_id(&self, id: BlockId) -> Result<Option<Content>, BlockError> {
         let directory = self.directory_of(id / GROUP_IDS);
         let mut names = names_in(&directory)?;
         names.retain(|name| Block::id_in(name) == Some(id));
@@ -382,7 +381,7 @@ mod tests {
             assert!(matches!(store.read(&block), Err(BlockError::Missing(_))));
             store.put(&block, &content).unwrap();
             assert_eq!(store.read(&block).unwrap().chunks, content.chunks);
-            assert_eq!(store.read_expired(block.id).unwrap().unwrap().chunks, content.chunks);
+            assert_eq!(store.read_by_id(block.id).unwrap().unwrap().chunks, content.chunks);
             for index in [0, block.pieces() - 1, block.pieces()] {
                 assert_eq!(store.read_piece(&block, index).unwrap(), content.piece(index));
             }
@@ -411,7 +410,7 @@ mod tests {
         file.write_all_at(b"??", HEADER_BYTES as u64 + PIECE_BYTES).unwrap();
         assert!(matches!(store.read_piece(&block, 1), Err(BlockError::Missing(_))));
         assert!(store.confirm(&block).is_err() && !store.has(&block));
-        assert!(store.read_expired(block.id).unwrap().is_none());
+        assert!(store.read_by_id(block.id).unwrap().is_none());
         assert_eq!(store.read_piece(&block, 2).unwrap(), content.piece(2));
         store.put(&block, &content).unwrap();
         assert!(store.confirm(&block).is_ok() && store.damaged().is_empty());

@@ -340,7 +340,7 @@ async fn differences(target: &NodeArgs) -> Result<Vec<Difference>, Failure> {
             key: key.clone(),
             file: value_in(&file, key),
             running: value_in(&running, key),
-            why: if view.changed.has(key) {
+            why: if view.changed.has_changed(key) {
                 "changed while it runs"
             } else {
                 "the file is newer: restart the node"

@@ -222,7 +222,7 @@ fn txid_of(shared: &Shared, change: &TreeChange) -> Option<u64> {
         TreeChange::Records { node, directory, number } => {
             // `tree_txid` is the tree's last transaction before the records in the log. Readers lay the received records over
             // the tree, and so see them as soon as the tree has reached that transaction.
-            let last = shared.batches.lock().last_record(*node, directory)?;
+            let last = shared.committed_batches.lock().last_record(*node, directory)?;
             (last.number >= *number).then_some(last.tree_txid)
         }
     }

@@ -164,7 +164,7 @@ impl Catalog {
         }
         // `off_worker` is tokio's `block_in_place`, for work that may wait for the disk. A slot is the directory of one
         // database in the store.
-        let files = off_worker(|| self.store.create_slot(name))?;
+        let files = off_worker(|| self.store.create_empty(name))?;
         let database = self.new_database(files, name.clone(), None, 0);
         if self.serving.load(Ordering::Acquire) {
             // This returns false only while log entries are queued, and none is for a database that is not in the catalog yet.

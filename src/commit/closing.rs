@@ -111,8 +111,7 @@ impl<'a> Closing<'a> {
     ///
     /// # Errors
     /// The error of the first database that failed. The others are made durable nevertheless.
-    // RENAME make_applied_durable -> stop_applying_and_sync
-    pub fn make_applied_durable(self, limit: Duration) -> Result<(), StoreError> {
+    pub fn stop_applying_and_sync(self, limit: Duration) -> Result<(), StoreError> {
         let shared = self.catalog.shared();
         // These are the write-behind commits, which have returned to their programs although no quorum has them yet.
         shared.pending.sync_to_disk();
@@ -120,7 +119,8 @@ impl<'a> Closing<'a> {
         let deadline = Instant::now() + limit;
         // The stop may have cancelled the applying of a large transaction. Such a database gets no further, so it is
         // not waited for.
-        let was_cancelled = |database: &Arc<Database>| shared.work.was_cancelled(&database.name);
+        let was_cancelled =
+            |database: &Arc<Database>| shared.long_work.was_cancelled(&database.name);
         // Wait until each database has written its queued entries into its files, where readers see them.
         for database in &self.catalog.all() {
             block_until(deadline, || {

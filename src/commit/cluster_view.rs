@@ -72,7 +72,7 @@ impl<'a> ClusterView<'a> {
 
     /// The watcher that finds out whether a process that waits for a quorum has been killed.
     pub fn caller_watcher(self) -> &'a CallerWatcher {
-        &self.shared.callers
+        &self.shared.caller_watcher
     }
 
     pub fn is_read_only(self) -> bool {
@@ -111,8 +111,7 @@ impl<'a> ClusterView<'a> {
 
     /// Call this when this node stops being the only writer of a directory. Until then, the kernel was allowed to cache its
     /// names. So other nodes' changes of files are not applied here before that cache has expired.
-    // RENAME delay_tree_for_kernel_cache -> delay_file_changes_until_cache_expires
-    pub fn delay_tree_for_kernel_cache(self) {
+    pub fn delay_file_changes_until_cache_expires(self) {
         self.shared.delay_tree_for_kernel_cache();
     }
 

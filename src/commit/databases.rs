@@ -178,7 +178,7 @@ impl AllDatabases {
         // stands.
         if self.shared().applied.borrow().index >= log.applied().index {
             let close_if_of_other_history =
-                |database: &Arc<Database>| database.compare_with_log(log);
+                |database: &Arc<Database>| database.update_divergence(log);
             let closed = self.all().into_iter().filter(close_if_of_other_history);
             let names = closed.map(|database| database.name.clone()).collect();
             *self.of_other_history.lock() = names;
@@ -241,8 +241,7 @@ impl AllDatabases {
 
     /// Reads a whole database to check that its pages match its checksum, and returns the state of this node's copy. It
     /// blocks the thread.
-    // RENAME check -> verify_copy
-    pub fn check(&self, name: &DatabaseName, timeout: Duration) -> CopyState {
+    pub fn verify_copy(&self, name: &DatabaseName, timeout: Duration) -> CopyState {
         check(&self.catalog, name, timeout)
     }
 
@@ -285,8 +284,7 @@ impl AllDatabases {
     }
 
     /// Turns ordinary files into databases, and back.
-    // RENAME ordinary_files -> file_conversion
-    pub fn ordinary_files(&self) -> &FileConversion {
+    pub fn file_conversion(&self) -> &FileConversion {
         &self.file_conversion
     }
 
@@ -382,7 +380,7 @@ impl file_api::Databases for AllDatabases {
     }
 
     fn lag_ms(&self) -> i64 {
-        let delay = i64::try_from(self.visibility().delay().as_millis()).unwrap_or(i64::MAX);
+        let delay = i64::try_from(self.visibility().longest_lag().as_millis()).unwrap_or(i64::MAX);
         self.shared().group.lag_ms().max(delay)
     }
 }

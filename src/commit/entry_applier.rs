@@ -50,12 +50,12 @@ impl<'a> EntryApplier<'a> {
 
         // 1. The records come first, because a row of the command's transactions may name a file that they create.
         if is_accepted {
-            shared.batches.apply(entry.index, command);
+            shared.committed_batches.apply(entry.index, command);
         }
         if matches!(command, Command::Folded { .. }) {
             // Readers no longer need the records that this node's tree already contains.
             let tree_position = self.catalog.position_of(&DatabaseName::tree());
-            shared.batches.lock().drop_folded(tree_position.txid.0);
+            shared.committed_batches.lock().drop_folded(tree_position.txid.0);
         }
 
         // 2. The catalog.
@@ -134,7 +134,7 @@ impl<'a> EntryApplier<'a> {
         let payload = commit.payload.clone();
         let page_size = commit.page_size;
         let since = shared.now();
-        let queued = Queued { entry, incarnation, new, page_size, payload, since };
+        let queued = Queued { entry, incarnation, position_after: new, page_size, payload, since };
         loop {
             // A committed transaction cannot be skipped, so the daemon stops if it has no place for it.
             let Ok(database) = self.catalog.find_or_create_or_eio(&commit.database) else {
@@ -182,7 +182,7 @@ mod tests {
         node.group.append(&first);
         assert_eq!(node.databases.applied().borrow().index, 2);
         assert_eq!(node.databases.last_index(&database.name), 1);
-        assert_eq!(database.state().behind(), 0);
+        assert_eq!(database.state().queued_entries(), 0);
     }
 
     #[test]

@@ -75,7 +75,9 @@ impl FileConversion {
         // If the local users of a database at this path are all ignored, no local use of the path counts.
         let is_local_use_ignored = self.catalog.find(name).is_some_and(|database| match ignored {
             IgnoredPrograms::Nobody => false,
-            IgnoredPrograms::Process(pid) => database.is_wal() && database.state().is_idle_in(pid),
+            IgnoredPrograms::Process(pid) => {
+                database.is_wal() && database.state().is_used_only_by_idle_process(pid)
+            }
             IgnoredPrograms::PlainHandles => !database.is_used_by_sqlite(),
             IgnoredPrograms::Anybody => true,
         });
@@ -165,7 +167,7 @@ mod tests {
     #[test]
     fn an_empty_database_is_discarded_only_if_nobody_needs_it() {
         let (node, committed) = TestNode::with_database();
-        let files = node.databases.ordinary_files();
+        let files = node.databases.file_conversion();
         assert!(!files.discard_empty(&committed.name, IgnoredPrograms::Nobody));
         let empty = node.create("empty.db");
         empty.open(FileKind::Database, Handle(1), Access::Write).unwrap();
@@ -183,7 +185,7 @@ mod tests {
         let incarnation = database.state().incarnation().unwrap();
         let delete = |base| {
             node.databases
-                .ordinary_files()
+                .file_conversion()
                 .delete_if_unchanged(&database.name, incarnation, base)
                 .unwrap()
         };

@@ -35,7 +35,7 @@ impl Replica for AllDatabases {
     /// to be fetched from another node.
     fn on_replay_start(&self, state: &State) -> io::Result<()> {
         self.shared().proposer.skip_used_ids(state);
-        self.shared().batches.take_state(state);
+        self.shared().committed_batches.take_state(state);
         self.shared().set_applications(state.applications());
         self.shared().set_learners(&state.registry().learners());
         self.lost_databases().check_before_replay(state).map_err(io::Error::other)
@@ -56,7 +56,7 @@ impl Replica for AllDatabases {
         let databases = self.all();
         for database in &databases {
             // A stop of the node can cancel the applying of a large transaction, and the database then gets no further.
-            let is_cancelled = || self.shared().work.was_cancelled(&database.name);
+            let is_cancelled = || self.shared().long_work.was_cancelled(&database.name);
             // An entry is visible once it is in the files. The text completes the error of a timeout.
             wait_until(
                 &database.name,

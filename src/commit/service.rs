@@ -108,7 +108,8 @@ impl Service {
             UsageCall::TAG => {
                 // Does a program here use this path? The caller wants to turn a database into a file, or the reverse.
                 let database = UsageCall::read_request(request)?;
-                let usage = self.on_blocking(move |all| all.ordinary_files().usage_here(&database));
+                let usage =
+                    self.on_blocking(move |all| all.file_conversion().usage_here(&database));
                 UsageCall::write_answer(&usage.await?)
             }
             AnnounceCall::TAG => {

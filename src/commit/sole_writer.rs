@@ -50,7 +50,7 @@ impl Shared {
         };
         let old = self.applications.send_replace(Arc::clone(new));
         // A grant decides whether this node shows the records that only it has.
-        self.batches.note_change();
+        self.committed_batches.note_change();
         self.pending.forget_ended();
         if !epochs(&old).is_subset(&epochs(new)) {
             self.delay_tree_for_kernel_cache();

@@ -147,8 +147,7 @@ impl<'a> Visibility<'a> {
     }
 
     /// How long the oldest applied entry of any database has been waiting to become visible.
-    // RENAME delay -> longest_lag
-    pub fn delay(self) -> Duration {
+    pub fn longest_lag(self) -> Duration {
         self.catalog.lagging().iter().map(|database| database.apply_lag()).max().unwrap_or_default()
     }
 
@@ -164,7 +163,7 @@ impl<'a> Visibility<'a> {
                     continue;
                 };
                 // Register for the wake-up before looking at the position, so that none is missed.
-                let mut has_advanced = pin!(database.state().next_applied());
+                let mut has_advanced = pin!(database.state().next_progress());
                 has_advanced.as_mut().enable();
                 if database.store().position().txid.0 >= txid {
                     return;
@@ -245,7 +244,7 @@ impl<'a> Visibility<'a> {
         let is_folded = || {
             let shown = self.catalog.position_of(name);
             // `batches` has the records that the log has committed.
-            shared.batches.lock().is_folded(index, shown.txid.0)
+            shared.committed_batches.lock().is_folded(index, shown.txid.0)
         };
         while !is_folded() {
             if std::time::Instant::now() >= deadline || !shared.has_recent_quorum() {
@@ -274,7 +273,7 @@ mod tests {
         writer.close();
         let visibility = node.databases.visibility();
         assert_eq!(node.runtime.block_on(visibility.barrier(TIMEOUT)).unwrap(), 1);
-        assert_eq!(visibility.delay(), Duration::ZERO);
+        assert_eq!(visibility.longest_lag(), Duration::ZERO);
     }
 
     #[test]

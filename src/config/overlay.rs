@@ -178,8 +178,7 @@ impl Overlay {
 
     /// Returns whether the setting with this dotted key has been changed.
     #[must_use]
-    // RENAME has -> has_changed
-    pub fn has(&self, key: &str) -> bool {
+    pub fn has_changed(&self, key: &str) -> bool {
         self.0.contains_key(key)
     }
 }
@@ -328,11 +327,14 @@ mod tests {
             running
         );
         let (overlay, _) = overlay.patched(&file, &json!({"log": {"level": null}})).unwrap();
-        assert!(!overlay.has("log.level") && overlay.has("write.lock_wait"));
+        assert!(!overlay.has_changed("log.level") && overlay.has_changed("write.lock_wait"));
         let (overlay, running) = overlay.patched(&file, &json!({"write": null})).unwrap();
         assert_eq!((overlay, running), (Overlay::default(), file.clone()));
         let all = view.running;
-        assert!(patched(&all).unwrap().0.has("write.lock_wait"), "a whole one is no restart");
+        assert!(
+            patched(&all).unwrap().0.has_changed("write.lock_wait"),
+            "a whole one is no restart"
+        );
     }
 
     #[test]
@@ -355,7 +357,7 @@ mod tests {
         });
         let (overlay, running) = patched(&values).unwrap();
         for key in live_keys() {
-            assert!(overlay.has(key), "{key}");
+            assert!(overlay.has_changed(key), "{key}");
             let value = flatten_settings(&overlay.view(&example(), &running).unwrap().running);
             assert_ne!(value[key], flatten_settings(&json!(example()))[key], "{key}");
         }

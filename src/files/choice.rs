@@ -43,8 +43,7 @@ impl WritePattern {
 
 /// How the file's newest version relates to the one that the draft began with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-// RENAME Newest -> NewestOrigin
-pub enum Newest {
+pub enum NewestOrigin {
     /// The draft began with the newest version.
     Same,
     /// An earlier attempt to publish this same draft made the newest version.
@@ -57,7 +56,7 @@ pub enum Newest {
     AfterLastWrite,
 }
 
-impl Newest {
+impl NewestOrigin {
     /// Whether another writer has published a version since the draft's first change.
     fn has_overtaken(self) -> bool {
         matches!(self, Self::DuringWrites | Self::AfterLastWrite)
@@ -79,7 +78,7 @@ pub enum Trigger {
 #[derive(Debug, Clone, Copy)]
 pub struct PublishFacts {
     pub pattern: WritePattern,
-    pub newest: Newest,
+    pub newest: NewestOrigin,
     /// The newest version has replaced the whole file.
     pub is_newest_whole: bool,
     pub trigger: Trigger,
@@ -127,7 +126,7 @@ pub fn choose(facts: PublishFacts) -> Choice {
         // Memory cannot be shared between machines, and the other node had it first.
         WritePattern::SharedMemory => Choice::SetAsideAndFailHandles,
         _ if facts.is_too_late() => Choice::SetAsideAndFailHandles,
-        _ if newest == Newest::Same => Choice::Publish,
+        _ if newest == NewestOrigin::Same => Choice::Publish,
         _ => Choice::Merge,
     }
 }
@@ -156,7 +155,7 @@ pub fn choose_in_conflict(facts: PublishFacts, overlap: Overlap) -> Loser {
     let PublishFacts { pattern, newest, trigger, .. } = facts;
     match (pattern, overlap) {
         // The draft does not conflict with its own earlier attempt, nor one whole file with another.
-        _ if newest == Newest::Own || facts.are_both_whole() => Loser::Neither,
+        _ if newest == NewestOrigin::Own || facts.are_both_whole() => Loser::Neither,
         // No byte is in dispute. A whole file was not computed from the old content, so equal bytes are no conflict for
         // it.
         (_, Overlap::None) | (WritePattern::Emptied | WritePattern::Rewritten, Overlap::Equal) => {
@@ -165,7 +164,7 @@ pub fn choose_in_conflict(facts: PublishFacts, overlap: Overlap) -> Loser {
         // The draft is a whole file, and the newest version has changed only some bytes. The draft wins if a call such
         // as `close` publishes it. Otherwise the one that was written last wins.
         (WritePattern::Emptied | WritePattern::Rewritten, Overlap::Different) => {
-            if trigger != Trigger::Call && newest == Newest::AfterLastWrite {
+            if trigger != Trigger::Call && newest == NewestOrigin::AfterLastWrite {
                 Loser::Draft
             } else {
                 Loser::Newest
@@ -181,15 +180,19 @@ pub fn choose_in_conflict(facts: PublishFacts, overlap: Overlap) -> Loser {
 
 #[cfg(test)]
 mod tests {
-    use super::Newest::{AfterLastWrite, BeforeFirstWrite, DuringWrites, Own, Same};
+    use super::NewestOrigin::{AfterLastWrite, BeforeFirstWrite, DuringWrites, Own, Same};
     use super::Trigger::{Call, Late, Writeback};
     use super::WritePattern::{Emptied, FailedAppend, InPlace, Rewritten, SharedMemory};
     use super::*;
 
-    const NEWEST: [Newest; 5] = [Same, Own, BeforeFirstWrite, DuringWrites, AfterLastWrite];
+    const NEWEST: [NewestOrigin; 5] = [Same, Own, BeforeFirstWrite, DuringWrites, AfterLastWrite];
 
     /// Returns the facts for a newest version that has changed only a part of the file.
-    fn beside_a_part(pattern: WritePattern, newest: Newest, trigger: Trigger) -> PublishFacts {
+    fn beside_a_part(
+        pattern: WritePattern,
+        newest: NewestOrigin,
+        trigger: Trigger,
+    ) -> PublishFacts {
         PublishFacts { pattern, newest, is_newest_whole: false, trigger }
     }
 

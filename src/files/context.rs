@@ -54,7 +54,7 @@ impl Context {
         let sender = Arc::new(Sender::new(&tree, &queue));
         let leases = Arc::new(Leases::load(&tree, &queue, open_files, lease, start));
         // A program that has lost a file lock must not commit to a database either.
-        let held = Arc::clone(leases.held());
+        let held = Arc::clone(leases.local_locks());
         tree.databases.cluster().set_lost_lock_check(Box::new(move |pid| held.check(pid).is_err()));
         Ok(Arc::new(Self {
             recorder,

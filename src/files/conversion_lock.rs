@@ -53,12 +53,12 @@ pub struct ConversionLocks(Arc<Leases>);
 impl ConversionLocks {
     /// Releases the conversion locks of the previous daemon, whose conversions have ended with it.
     pub fn new(leases: &Arc<Leases>) -> Self {
-        leases.held().release(|locker, _| *locker == locker_of(locker.file));
+        leases.local_locks().release(|locker, _| *locker == locker_of(locker.file));
         Self(Arc::clone(leases))
     }
 
     pub fn is_held(&self, file: FileId) -> bool {
-        self.0.held().holder(locker_of(file)).is_some()
+        self.0.local_locks().holder(locker_of(file)).is_some()
     }
 
     /// Takes the lock if `find` finds the file unused in the same transaction. Returns what it has found.
@@ -79,7 +79,7 @@ impl ConversionLocks {
     }
 
     pub async fn release(&self, file: FileId) {
-        self.0.held().release(|locker, _| *locker == locker_of(file));
+        self.0.local_locks().release(|locker, _| *locker == locker_of(file));
         // After a failure, the next renewal of the lease releases it.
         let _ = self.0.sync_locks().await;
     }

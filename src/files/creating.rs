@@ -82,7 +82,7 @@ impl Creator {
         let mut draft = self.new_draft(instance, entry, (handle, opener));
         // The committed tree lacks the name so far, which the draft must not take for a removal of the file.
         draft.state.origin = Origin::NewName;
-        draft.state.users.path = path;
+        draft.state.handle_details.path = path;
         self.context.open_files.insert(draft);
         self.ensure_name_gets_committed(instance, handle, thread).await?;
         Ok(Some(instance))
@@ -124,7 +124,7 @@ impl Creator {
         // The transaction inserts no row. It only takes an id, and builds the entry for the draft.
         let allocate_entry = move |tables: &Tables<'_>| {
             // In an application's directory, only the node that runs the application may create files.
-            tree.check_grant(&tables.entries().path(directory)?)?;
+            tree.check_path_writable(&tables.entries().path(directory)?)?;
             let id = tables.next_number()?;
             let permissions = tables.entries().inherit(directory, permissions)?;
             let mtime_ns = tables.now_ns();
@@ -153,7 +153,7 @@ impl Creator {
         let mut draft = self.context.open_files.new_draft(instance, entry);
         let may_write = true;
         draft.state.handles.insert(handle, may_write);
-        draft.state.users.openers.insert(handle, opener);
+        draft.state.handle_details.openers.insert(handle, opener);
         draft
     }
 }

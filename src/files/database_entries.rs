@@ -120,7 +120,7 @@ impl DatabaseEntries {
                 return Ok(None);
             }
             // This fails in the directory of an application that another node runs, which only that node may write.
-            tree.check_grant(database.as_str().as_bytes())?;
+            tree.check_path_writable(database.as_str().as_bytes())?;
             if let Some(deleted) = find_main_entry(tables, &database)?.filter(Entry::is_tombstone) {
                 tables.entries().remove(&deleted, ExpectedKind::File)?;
             }

@@ -37,7 +37,7 @@ const AS_IF_CLOSED: Cause = Cause::Call(0);
 
 /// Whether any name of the file lies in or below `directory`.
 fn lies_in(tables: &Tables<'_>, file: FileId, directory: &str) -> Result<bool> {
-    let Some(entry) = tables.entries().named(file)? else { return Ok(false) };
+    let Some(entry) = tables.entries().get_unless_removed(file)? else { return Ok(false) };
     Ok(tables.entries().paths(&entry)?.iter().any(|path| is_within(path, directory.as_bytes())))
 }
 

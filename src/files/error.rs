@@ -44,8 +44,7 @@ impl FileError {
     }
 
     /// The error for work that this node cannot do for now, usually because it is stopping.
-    // RENAME stopping -> unavailable
-    pub(super) fn stopping() -> Self {
+    pub(super) fn unavailable() -> Self {
         TransferError::Unavailable("the node is stopping".to_owned()).into()
     }
 

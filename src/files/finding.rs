@@ -85,7 +85,7 @@ pub fn find_to_change(
     parent: FileId,
     name: &[u8],
 ) -> Result<Found> {
-    tree.check_grant_of_name(tables, parent, name)?;
+    tree.check_name_writable(tables, parent, name)?;
     match find_in(tree, tables, parent, name)? {
         // A `-pos` name is free for an ordinary file.
         Found::Nothing | Found::Companion(_, POS_SUFFIX) => {
@@ -184,7 +184,7 @@ impl Tree {
         Ok(is_superseded
             && self
                 .databases
-                .ordinary_files()
+                .file_conversion()
                 .discard_empty(&database.name, IgnoredPrograms::Nobody))
     }
 

@@ -59,15 +59,13 @@ impl Tree {
     }
 
     /// Fails with EROFS if `path` lies in the directory of an application that this node may not write.
-    // RENAME check_grant -> check_path_writable
-    pub fn check_grant(&self, path: &[u8]) -> Result<()> {
+    pub fn check_path_writable(&self, path: &[u8]) -> Result<()> {
         self.check_may_write(|| Ok(path), Reach::Entry)
     }
 
     /// Like [`Self::check_path_writable`], for a change of an entry. The change shows under each of the entry's names,
     /// so all of them are checked. An entry that has lost its last name belongs to no application.
-    // RENAME check_grant_of_entry -> check_entry_writable
-    pub fn check_grant_of_entry(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
+    pub fn check_entry_writable(&self, tables: &Tables<'_>, id: FileId) -> Result<()> {
         let cluster = self.databases.cluster();
         // A file can have thousands of names, which need not be read if this node may write all applications'
         // directories.
@@ -78,13 +76,12 @@ impl Tree {
         {
             return Ok(());
         }
-        let Some(entry) = tables.entries().named(id)? else { return Ok(()) };
-        tables.entries().paths(&entry)?.iter().try_for_each(|path| self.check_grant(path))
+        let Some(entry) = tables.entries().get_unless_removed(id)? else { return Ok(()) };
+        tables.entries().paths(&entry)?.iter().try_for_each(|path| self.check_path_writable(path))
     }
 
     /// Like [`Self::check_path_writable`], for a name that is made, removed or renamed.
-    // RENAME check_grant_of_name -> check_name_writable
-    pub fn check_grant_of_name(
+    pub fn check_name_writable(
         &self,
         tables: &Tables<'_>,
         parent: FileId,

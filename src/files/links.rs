@@ -69,8 +69,9 @@ impl Links {
         let name = name.to_vec();
         let tree = Arc::clone(&self.context.tree);
         let link = move |tables: &Tables<'_>| {
-            let file = tables.entries().named(instance.file)?.ok_or(Errno(libc::ENOENT))?;
-            tree.check_grant_of_entry(tables, file.id)?;
+            let file =
+                tables.entries().get_unless_removed(instance.file)?.ok_or(Errno(libc::ENOENT))?;
+            tree.check_entry_writable(tables, file.id)?;
             // A database has a regular entry too, so only its path reveals it.
             if !matches!(file.kind(), libc::S_IFREG | libc::S_IFLNK)
                 || tree.database_at(&tables.entries().path(file.id)?)?.is_some()
@@ -140,7 +141,7 @@ impl Links {
         };
         // The open handles go on with a new, unchanged draft of the committed version.
         let mut draft = open.draft.lock();
-        draft.state.users.path = path;
+        draft.state.handle_details.path = path;
         draft.rebase(entry.clone(), pieces);
         Ok(entry)
     }
@@ -163,7 +164,7 @@ impl Links {
             entry.mtime_ns = unnamed.mtime_ns;
             // As with any published draft, the stamp lets the draft recognize this version as its own.
             entry.stamp = unnamed.stamp;
-            tables.contents().set(&mut entry, &pieces, unnamed.size)?;
+            tables.contents().set_new_version(&mut entry, &pieces, unnamed.size)?;
             Ok(NamedFile { entry, pieces, path: tables.entries().path(unnamed.id)? })
         };
         self.context.queue.submit_and_await_verdict(kind, insert).await

@@ -48,8 +48,7 @@ impl Tree {
     }
 
     /// Returns the entry with this id, if it still has a name.
-    // RENAME named -> get_unless_removed
-    pub fn named(&self, id: FileId) -> Result<Option<Entry>> {
+    pub fn get_unless_removed(&self, id: FileId) -> Result<Option<Entry>> {
         Ok(self.entry(id)?.filter(|entry| !entry.is_removed()))
     }
 
@@ -94,7 +93,12 @@ impl Tree {
         // Under the name of a hard link, the entry differs from the one that its id gives.
         if entry.is_file() && entry.link_row.is_none() && entry.size <= CACHED_FILE_BYTES_MAX {
             let read = || Ok(Some((entry.clone(), tables.entries().pieces(entry.id)?)));
-            self.lookups.get_or_read(revision, |all| &mut all.entries_with_pieces, entry.id, read)?;
+            self.lookups.get_or_read(
+                revision,
+                |all| &mut all.entries_with_pieces,
+                entry.id,
+                read,
+            )?;
         }
         Ok(())
     }

@@ -51,7 +51,7 @@ impl LockCheck {
     /// Fails if the thread works under a lock that this transaction does not find in the tree. A change may wait in the
     /// queue for longer than a lease lasts, so a check before that is not enough.
     pub fn in_transaction(&self, tables: &Tables<'_>) -> Result<()> {
-        if !self.held.has_lock(|_, _| true) {
+        if !self.held.any_held_or_lost(|_, _| true) {
             return Ok(());
         }
         let in_tree = tables.locks().lockers()?;

@@ -25,8 +25,7 @@ use super::upload::padded;
 
 /// How a draft differs from the version that it began with.
 #[derive(Clone, Default)]
-// RENAME Difference -> DraftChanges
-pub struct Difference {
+pub struct DraftChanges {
     /// The pieces of that version. `None` means that they were forgotten in a restart of the daemon.
     pub base: Option<Vec<PieceId>>,
     /// Copies of some of those pieces by their index, for the case that the cluster has deleted them since.
@@ -60,7 +59,7 @@ enum PieceCase {
     Mixed,
 }
 
-impl Difference {
+impl DraftChanges {
     /// Puts the draft's changes onto the newest version, which has the pieces `theirs` and the size `their_size`. It
     /// stores the pieces that mix both sides, and does not change the file itself.
     pub fn merge(
@@ -272,7 +271,7 @@ mod tests {
             let written = vec![written];
             let size = own.len() as u64;
             let difference =
-                Difference { base, written, base_size: 3, size, ..Difference::default() };
+                DraftChanges { base, written, base_size: 3, size, ..DraftChanges::default() };
             let merged = difference.merge(&tables, &upload(own), &grown, 7).unwrap();
             (tables.pieces().read(merged.pieces[0]).unwrap(), merged.overlap)
         };
@@ -293,7 +292,7 @@ mod tests {
             let own = edited(base.clone(), ours, 2);
             let other = edited(base.clone(), theirs, 3);
             let written = ours.1 as u64..(ours.1 + ours.2) as u64;
-            let difference = Difference {
+            let difference = DraftChanges {
                 base: Some(upload(&base).store(&tables).unwrap()),
                 base_copies: BTreeMap::new(),
                 written: vec![written],

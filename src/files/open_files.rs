@@ -114,7 +114,7 @@ impl OpenFiles {
         let suspects: Vec<_> = candidates
             .iter()
             .filter_map(|instance| self.get(*instance).ok())
-            .filter(|open| open.draft.lock().state.users.sharing != Sharing::NotJoined)
+            .filter(|open| open.draft.lock().state.handle_details.sharing != Sharing::NotJoined)
             .collect();
         *candidates = suspects.iter().map(|open| open.instance).collect();
         suspects
@@ -184,9 +184,9 @@ impl OpenFiles {
         let mut draft = all.get(&instance).ok_or(FileError::Errno(libc::ESTALE))?.draft.lock();
         let state = &mut draft.state;
         state.handles.insert(handle, writes);
-        state.users.openers.insert(handle, opener);
+        state.handle_details.openers.insert(handle, opener);
         if let Some(path) = newest_path {
-            state.users.path = path;
+            state.handle_details.path = path;
         }
         draft.save_best_effort();
         Ok(())
@@ -211,7 +211,7 @@ impl OpenFiles {
         let mut draft = open.draft.lock();
         if writer.is_ok() && draft.state.handles.is_empty() && !draft.state.is_unpublished() {
             let is_unchanged = draft.state.change == Change::None;
-            if is_unchanged && open.cache.lock().may_be_kept() {
+            if is_unchanged && open.cache.lock().may_keep_cached_pages() {
                 self.cached_versions.lock().insert(instance, draft.state.entry.version);
             }
             draft.discard();
@@ -263,7 +263,7 @@ fn detach_unchanged(
         .filter(|draft| draft.state.change == Change::None && !draft.state.stage.is_fenced())
         .max_by_key(|draft| (Some(draft.instance()) == preferred, draft.state.entry.version))?;
     draft.discard();
-    draft.state.users.openers.clear();
+    draft.state.handle_details.openers.clear();
     Some((draft.instance(), std::mem::take(&mut draft.state.handles)))
 }
 
@@ -317,7 +317,7 @@ mod tests {
         let files = OpenFiles::load(directory.path(), Start::NewMount).unwrap();
         let keeps_pages = |version| {
             let opened = open(&files, version);
-            let keeps = opened.cache.lock().may_be_kept();
+            let keeps = opened.cache.lock().may_keep_cached_pages();
             close(&files, &opened);
             keeps
         };

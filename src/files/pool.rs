@@ -31,7 +31,7 @@ impl Pool {
             let _thread = thread;
             work()
         };
-        self.runtime.spawn_blocking(run).await.map_err(|_| FileError::stopping())
+        self.runtime.spawn_blocking(run).await.map_err(|_| FileError::unavailable())
     }
 
     /// Like [`Self::run`], for work that may fail.

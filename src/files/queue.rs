@@ -230,7 +230,7 @@ impl CommitQueue {
         }
         self.0.arrived.notify_one();
         // If the queue is closed, the change is dropped without an answer.
-        async { answered.await.unwrap_or_else(|_| Answer::Final(Err(FileError::stopping()))) }
+        async { answered.await.unwrap_or_else(|_| Answer::Final(Err(FileError::unavailable()))) }
     }
 
     /// Like [`Self::submit`], for `work` that reads content. Large files are stored in *blocks* outside the tree, which
@@ -247,7 +247,7 @@ impl CommitQueue {
             let work = Arc::clone(&work);
             match self.submit(kind, move |tables| work.lock()(tables)).await {
                 // A missing block is fetched once. Any other error ends the loop.
-                Err(error) => self.0.tree.fetch_missing(error, &mut fetched).await?,
+                Err(error) => self.0.tree.fetch_block_or_fail(error, &mut fetched).await?,
                 done => return done,
             }
         }
@@ -265,7 +265,7 @@ impl CommitQueue {
     ) -> Result<T> {
         let tree = &*self.0.tree;
         // The wait ends early if the program is killed, the node stops, or a timeout from the settings passes.
-        let wait = VerdictWait::in_directory(tree);
+        let wait = VerdictWait::while_directory_is_locked(tree);
         let work = Arc::new(Mutex::new(work));
         let mut fetched = Vec::new();
         let mut refusals = 0;
@@ -275,7 +275,7 @@ impl CommitQueue {
             let work = Arc::clone(&work);
             match self.enqueue(kind, move |tables| work.lock()(tables)).await {
                 Answer::Final(Ok(value)) => return Ok(value),
-                Answer::Final(Err(error)) => tree.fetch_missing(error, &mut fetched).await?,
+                Answer::Final(Err(error)) => tree.fetch_block_or_fail(error, &mut fetched).await?,
                 Answer::Undecided(value, undecided, txid) => {
                     let is_committed = wait.await_verdict(undecided, txid).await?;
                     if is_committed {

@@ -77,7 +77,7 @@ pub fn salvage(tree: &Tree, open: &OpenFile) -> Result<Vec<usize>> {
         }
     }
     for (block, places) in by_block {
-        if let Some(content) = tree.blocks.store.read_expired(block)? {
+        if let Some(content) = tree.blocks.store.read_by_id(block)? {
             let copies = places.iter().map(|(index, within)| (*index, content.piece(*within)));
             let mut draft = open.draft.lock();
             draft.store_copies(&copies.collect::<Vec<_>>())?;

@@ -67,7 +67,7 @@ pub fn note_first_lock(
     // old one's lock, and so takes the memory for valid instead of setting it up anew.
     let has_joined = open_versions.iter().any(|version| has_stale_memory(version))
         || tree.read(|tables| tables.locks().is_shared_with_another_node(locker))?;
-    let has_changed = open.draft.lock().state.users.sharing.set_joined(locker, has_joined);
+    let has_changed = open.draft.lock().state.handle_details.sharing.set_joined(locker, has_joined);
     if has_changed {
         open.draft.lock().save_best_effort();
         open_files.note_sharing(open.instance);
@@ -77,7 +77,7 @@ pub fn note_first_lock(
 
 /// Whether the holder's handle belongs to this open file, and allows a shared, writable mapping.
 fn can_map(holder: Holder, open: &OpenFile) -> bool {
-    let openers = &open.draft.lock().state.users.openers;
+    let openers = &open.draft.lock().state.handle_details.openers;
     holder.handle.and_then(|handle| openers.get(&handle)).is_some_and(|opener| opener.is_read_write)
 }
 
@@ -88,12 +88,12 @@ fn was_locked_here_first(held: &HeldLocks, locker: Locker, open: &OpenFile) -> b
     let state = &open.draft.lock().state;
     let uses_this_file =
         |holder: &Holder| holder.handle.is_some_and(|handle| state.handles.contains_key(&handle));
-    state.users.sharing == Sharing::NotJoined
+    state.handle_details.sharing == Sharing::NotJoined
         && other_lockers.iter().any(|(_, holder)| uses_this_file(holder))
 }
 
 fn has_stale_memory(open: &OpenFile) -> bool {
-    open.draft.lock().state.users.sharing == Sharing::StaleMemory
+    open.draft.lock().state.handle_details.sharing == Sharing::StaleMemory
 }
 
 /// Fails if a locker that has joined another node's lock is about to register as a reader in its copy of the memory.
@@ -110,7 +110,7 @@ pub async fn check_reader_registration(
         return Ok(());
     }
     for open in open_files.of_file(locker.file) {
-        let has_joined = match &open.draft.lock().state.users.sharing {
+        let has_joined = match &open.draft.lock().state.handle_details.sharing {
             Sharing::NotJoined => false,
             Sharing::Joined(lockers) => lockers.contains(&locker),
             Sharing::StaleMemory => true,
@@ -137,10 +137,12 @@ fn refusal(errno: i32, memory: &OpenFile) -> FileError {
 /// Notes that a program has changed this byte of the draft through a mapping. That makes the file shared memory if a
 /// locker that has joined still has its shared lock, and has not protected the byte by an exclusive lock.
 pub fn note_store(tree: &Tree, draft: &mut Draft, byte: u64) -> Result<()> {
-    let Sharing::Joined(lockers) = draft.state.users.sharing.clone() else { return Ok(()) };
+    let Sharing::Joined(lockers) = draft.state.handle_details.sharing.clone() else {
+        return Ok(());
+    };
     for locker in lockers {
         if tree.read(|tables| tables.locks().has_shared_but_no_exclusive_on(locker, byte))? {
-            draft.state.users.sharing = Sharing::StaleMemory;
+            draft.state.handle_details.sharing = Sharing::StaleMemory;
             draft.save_best_effort();
         }
     }
@@ -153,7 +155,7 @@ pub fn note_store(tree: &Tree, draft: &mut Draft, byte: u64) -> Result<()> {
 /// The caller must not hold `written.writer`, the mutex that each write takes. This function may wait for the kernel to
 /// write pages back.
 pub async fn check_write(context: &Context, written: &OpenFile, thread: u32) -> Result<()> {
-    let held = context.leases.held();
+    let held = context.leases.local_locks();
     // These are the open files whose state is `Joined` or `StaleMemory`.
     for memory in context.open_files.sharing_suspects() {
         if !is_data_file_of(written, &memory) {
@@ -161,7 +163,7 @@ pub async fn check_write(context: &Context, written: &OpenFile, thread: u32) -> 
         }
         // The writing process, or one of its ancestors, must have a lock on the memory.
         let lineage = Lineage::for_thread(thread);
-        if !held.has_lock(|locker, holder| {
+        if !held.any_held_or_lost(|locker, holder| {
             locker.file == memory.instance.file && holder.covers(&lineage)
         }) {
             continue;

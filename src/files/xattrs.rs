@@ -57,7 +57,7 @@ impl ExtendedAttributes {
         let set = move |tables: &Tables<'_>| {
             let why = "a file without a name has no extended attributes; link it first";
             tables.entries().get(file)?.ok_or_else(|| FileError::refused(libc::EOPNOTSUPP, why))?;
-            tree.check_grant_of_entry(tables, file)?;
+            tree.check_entry_writable(tables, file)?;
             tables.perform(Action::Xattr {
                 id: file,
                 name: name.clone(),

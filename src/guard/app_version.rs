@@ -49,7 +49,7 @@ fn unrecorded(settings: &Settings) -> Result<Option<(PathBuf, String)>, GuardErr
             "its version is unknown; state it there with {command}"
         )));
     };
-    let record = settings.data().join(RECORD_FILE);
+    let record = settings.app_directory().join(RECORD_FILE);
     match read(&record)? {
         Some(last) if last == own => Ok(None),
         Some(last) if is_older(&own, &last) => Err(GuardError::Obstacle(format!(

@@ -35,10 +35,12 @@ impl DirectClients {
         if let Some(own) = namespace_of(std::process::id()) {
             namespaces.remove(&own);
         }
-        let to: BTreeSet<_> = settings.to.iter().map(std::net::SocketAddr::port).collect();
+        let to: BTreeSet<_> =
+            settings.app_addresses.iter().map(std::net::SocketAddr::port).collect();
         let mut named = to.clone();
         named.extend(payload.mode.observation().iter().flat_map(|it| it.port_numbers()));
-        let mut forwarded_ports = if settings.listen.is_empty() { BTreeSet::new() } else { to };
+        let mut forwarded_ports =
+            if settings.listen_addresses.is_empty() { BTreeSet::new() } else { to };
         let services = payload
             .compose_layout
             .as_deref()

@@ -184,7 +184,9 @@ impl Forwarder {
 
     /// Applies the ports and options of the application, at the start and after each update.
     pub fn configure(&self, settings: &Settings) {
-        let Settings { listen, to, options, every_machine, .. } = settings;
+        let Settings {
+            listen_addresses: listen, app_addresses: to, options, every_machine, ..
+        } = settings;
         self.source_addresses.send_replace(None);
         self.settings.send_replace(ForwarderSettings {
             listen: listen.clone(),

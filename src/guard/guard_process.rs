@@ -92,15 +92,16 @@ impl GuardProcess {
         settings: &Settings,
         floating_address: Option<&FloatingAddress>,
     ) -> Result<(), GuardError> {
-        let unwanted =
-            self.listeners.extract_if(.., |address, _| !settings.listen.contains(address));
+        let unwanted = self
+            .listeners
+            .extract_if(.., |address, _| !settings.listen_addresses.contains(address));
         for (_, OpenPort { accepting, .. }) in unwanted.collect::<Vec<_>>() {
             accepting.abort();
             // The task has the listener too, so the port is free only once the task has ended.
             let _ = accepting.await;
         }
         self.forwarder.configure(settings);
-        for address in &settings.listen {
+        for address in &settings.listen_addresses {
             if !self.listeners.contains_key(address) {
                 // In a `litefs-py dev` cluster, the guards of all nodes are on one machine, and share each port.
                 let listener = Arc::new(forwarder::listen(*address, settings.shares_machine)?);
@@ -122,8 +123,7 @@ impl GuardProcess {
     }
 
     /// Waits for `time` between two guards. Returns true at once if a signal such as SIGTERM asks the process to exit.
-    // RENAME sleep_unless_stopped -> is_stopped_within
-    pub async fn sleep_unless_stopped(&mut self, time: Duration) -> bool {
+    pub async fn is_stopped_within(&mut self, time: Duration) -> bool {
         let stop = async { while !matches!(self.signals.receive().await, SignalAction::Stop) {} };
         timeout(time, stop).await.is_ok()
     }

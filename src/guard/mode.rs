@@ -94,8 +94,7 @@ impl Mode {
     }
 
     /// The original application, if this is a clone.
-    // RENAME origin -> clone_spec
-    pub fn origin(&self) -> Option<&CloneSpec> {
+    pub fn clone_spec(&self) -> Option<&CloneSpec> {
         if let Self::Cloned(_, origin) = self { Some(origin) } else { None }
     }
 }

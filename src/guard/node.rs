@@ -29,8 +29,7 @@ pub trait Node: Send + Sync {
     fn watch(&self, after: u64) -> BoxedFuture<'_, Result<ApplicationStatus, ApplicationError>>;
 
     /// The present status of another application. Returns `None` if there is none of this name.
-    // RENAME other -> application_status
-    fn other<'a>(
+    fn application_status<'a>(
         &'a self,
         name: &'a str,
     ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>, ApplicationError>>;

@@ -162,8 +162,7 @@ fn renumber(
 
 /// Gives a path to a user, with all below it that belongs to the path's present owner. The path's present group is
 /// replaced likewise, unless it is root's.
-// RENAME give -> chown_tree
-pub fn give(top: &Path, uid: u32, gid: u32) -> io::Result<()> {
+pub fn chown_tree(top: &Path, uid: u32, gid: u32) -> io::Result<()> {
     let metadata = top.metadata()?;
     if metadata.uid() == uid {
         return Ok(());
@@ -204,8 +203,7 @@ pub fn check_nothing_to_adopt(directory: &Path, observed: &Observed) -> io::Resu
 
 /// Makes the files in an application's directory belong to this machine's users and groups of the observed names. The
 /// files below the relative paths `skipped` have this machine's numbers already.
-// RENAME adopt -> renumber_owners
-pub fn adopt(directory: &Path, observed: &Observed, skipped: &[&Path]) -> io::Result<()> {
+pub fn renumber_owners(directory: &Path, observed: &Observed, skipped: &[&Path]) -> io::Result<()> {
     let local_users = &Accounts::users().numbers_of(&observed.users);
     let local_groups = &Accounts::groups().numbers_of(&observed.groups);
     let path = directory.join(RECORD_FILE);

@@ -154,7 +154,7 @@ fn defined(settings: &Settings) -> Option<&Programs> {
 /// Fails if this machine has another program than the one that has run last.
 pub fn check(settings: &Settings) -> Result<(), GuardError> {
     let Some(defined) = defined(settings) else { return Ok(()) };
-    let (local, app_directory) = (hash_all(defined.keys()), settings.data());
+    let (local, app_directory) = (hash_all(defined.keys()), settings.app_directory());
     let Some(path) = ProgramRecord::read(&app_directory).first_disallowed_program(
         &settings.node,
         &local,
@@ -171,7 +171,7 @@ pub fn check(settings: &Settings) -> Result<(), GuardError> {
 /// Records this machine's programs. Call this on the machine that runs the application, once it has passed [`check`].
 pub fn record(settings: &Settings) -> Result<(), GuardError> {
     let Some(defined) = defined(settings) else { return Ok(()) };
-    let app_directory = settings.data();
+    let app_directory = settings.app_directory();
     // The application may refuse to initialise a directory that is not empty, so the record must not be the first file
     // there. An empty directory has no data to protect anyway.
     if fs::read_dir(&app_directory).is_ok_and(|mut entries| entries.next().is_none()) {

@@ -31,7 +31,7 @@ pub async fn container_of(
     service: Option<&str>,
 ) -> Result<Container, GuardError> {
     let started = project.all_containers().await?;
-    let running = || started.running().filter(|one| one.is_guarded());
+    let running = || started.running().filter(|one| one.has_override());
     let services: BTreeSet<_> = running().map(Container::service).collect();
     let only = if services.len() == 1 { services.first().copied() } else { None };
     let wanted = service.or(only);

@@ -97,19 +97,15 @@ pub struct Settings {
     /// The definition that the guard runs. It is `None` for an application that was started by hand.
     pub installation: Option<InstalledDefinition>,
     /// The values of `--with`: the applications that have to run on the same machine, and start before this one.
-    // RENAME with -> partners
-    pub with: Vec<String>,
+    pub partners: Vec<String>,
     /// The guards of the other nodes run on this machine too, as in `litefs-py dev`. They all listen on the same ports.
     pub shares_machine: bool,
     /// The addresses on which the guard accepts clients. Each leads to the address at the same position of `app_addresses`.
-    // RENAME listen -> listen_addresses
-    pub listen: Vec<SocketAddr>,
+    pub listen_addresses: Vec<SocketAddr>,
     /// The addresses on which the application itself listens.
-    // RENAME to -> app_addresses
-    pub to: Vec<SocketAddr>,
+    pub app_addresses: Vec<SocketAddr>,
     /// The floating IP address that follows the application, and the network interface for it.
-    // RENAME address -> floating_address
-    pub address: Option<AddressSpec>,
+    pub floating_address: Option<AddressSpec>,
     pub interface: Option<String>,
     /// How the application's health is checked.
     pub health: HealthSettings,
@@ -121,20 +117,19 @@ pub struct Settings {
 
 impl Settings {
     /// The application's directory on the mount.
-    // RENAME data -> app_directory
-    pub fn data(&self) -> PathBuf {
+    pub fn app_directory(&self) -> PathBuf {
         self.mount.join(&self.options.directory)
     }
 
     /// The application's directory, if the guard keeps a record there of the container images that have run on the data.
     /// That record keeps an older image from starting on data that a newer one has migrated.
     pub(super) fn image_record_directory(&self) -> Option<PathBuf> {
-        self.mode.policy().records_images.then(|| self.data())
+        self.mode.policy().records_images.then(|| self.app_directory())
     }
 
     /// Removes the record of the images that have run, so that older ones may run. The application has to be stopped.
     pub fn forget_images(&self) -> Result<(), GuardError> {
-        let path = self.data().join(images::RECORD_FILE);
+        let path = self.app_directory().join(images::RECORD_FILE);
         let is_project = matches!(self.workload, Workload::Compose { .. });
         let removed = if is_project { remove_all(&path) } else { Ok(()) };
         removed.map_err(|source| GuardError::File { what: "remove", path, source })
@@ -146,12 +141,12 @@ impl Settings {
         // The shared networks are known from what `app add` saw of the running application.
         let on_shared_networks =
             self.mode.observation().into_iter().flat_map(|observed| &observed.ties);
-        self.with.iter().chain(on_shared_networks).cloned().collect()
+        self.partners.iter().chain(on_shared_networks).cloned().collect()
     }
 
     /// Whether this machine can serve clients while the application is down here, by forwarding them to other machines.
     pub(super) fn forwards_to_other_instances(&self) -> bool {
-        self.every_machine && !self.listen.is_empty()
+        self.every_machine && !self.listen_addresses.is_empty()
     }
 
     /// Whether updates are rolling: they restart the application on one machine after the other. If such an update fails,

@@ -47,7 +47,7 @@ pub fn check_servers(settings: &Settings, payload: &Payload) -> Result<(), Guard
             .filter(|it| it.place.path_on_mount.starts_with(&place.path_on_mount));
         users.any(|it| !settings.once.contains(&it.service))
     };
-    let data = settings.data();
+    let data = settings.app_directory();
     let mut directories = Vec::from_iter(payload.is_plain().then(|| data.clone()));
     for place in payload.places.iter().filter(is_shared) {
         directories.push(data.join(&place.path_on_mount));
@@ -66,7 +66,7 @@ pub fn check_servers(settings: &Settings, payload: &Payload) -> Result<(), Guard
 
 /// Fails if [`Payload::prepare`] would give the files to another number than the other machines have for their owner.
 pub(super) fn check_owners(settings: &Settings, payload: &Payload) -> io::Result<()> {
-    let data = settings.data();
+    let data = settings.app_directory();
     if let Some(observed) = payload.observation_with_owners() {
         return owners::check_nothing_to_adopt(&data, observed);
     }

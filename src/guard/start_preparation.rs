@@ -23,7 +23,7 @@ pub fn environment(settings: &Settings, epoch: u64) -> [(&'static str, OsString)
     [
         (MARKER_VARIABLE, marker(settings).into()),
         ("LITEFS_PY_APP", settings.name.clone().into()),
-        ("LITEFS_PY_APP_DATA", settings.data().into()),
+        ("LITEFS_PY_APP_DATA", settings.app_directory().into()),
         ("LITEFS_PY_APP_NODE", settings.node.clone().into()),
         ("LITEFS_PY_APP_EPOCH", epoch.to_string().into()),
     ]
@@ -58,9 +58,9 @@ pub fn prepare_data_directory(settings: &Settings, payload: &Payload) -> io::Res
     }
     if settings.mode.policy().has_copied_data {
         // `litefs-py app add` has copied the data here, and its copy is marked as incomplete until this first start.
-        incomplete_copy::finish(&settings.data())?;
+        incomplete_copy::finish(&settings.app_directory())?;
     }
-    payload.prepare(&settings.data())?;
+    payload.prepare(&settings.app_directory())?;
     // This does nothing unless the application is a clone for tests.
     isolation::prepare(settings)?;
     // These records keep a machine with an older version from taking over.

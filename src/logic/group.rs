@@ -44,8 +44,7 @@ pub struct WithdrawnGroup {
 pub enum WithdrawnProposal {
     /// Nothing was proposed, or the log has refused the proposal.
     #[serde(rename = "Refused")]
-    // RENAME Refused -> NotCommitted
-    Refused,
+    NotCommitted,
     /// The proposal `id` has no verdict yet.
     Undecided { id: TransactionId, last_frame: u32 },
     /// The configured timeout has passed without a verdict. The programs get an error, although the log may still
@@ -127,8 +126,7 @@ impl GroupProgress {
 /// reads that page before it has the write lock, and so before the verdict, which is safe only if the page tells it
 /// nothing of the commit's content, such as a new schema. So the database may only grow, and the page may differ only in
 /// the counters and the free list of its header ("Database File Format", 1.3).
-// RENAME changes_only_counters -> may_join_group
-pub fn changes_only_counters(before: &[u8], after: &[u8]) -> bool {
+pub fn may_join_group(before: &[u8], after: &[u8]) -> bool {
     const PAGE_COUNT: std::ops::Range<usize> = 28..32;
     // Bytes 24 to 39 are the change counter, the page count and the free list, and 92 to 99 the version numbers.
     let fixed = [0..24, 40..92, 100..before.len()];
@@ -148,7 +146,7 @@ mod tests {
         let with = |at: usize, byte| {
             let mut after = before;
             after[at] = byte;
-            changes_only_counters(&before, &after)
+            may_join_group(&before, &after)
         };
         assert!([27, 29, 31, 35, 39, 95].into_iter().all(|at| with(at, 7)));
         assert!(!with(30, 0), "it shrinks");

@@ -67,7 +67,7 @@ pub struct Frames {
 
 impl Frames {
     pub fn from_transaction(transaction: &WalTransaction) -> Self {
-        Self { latest: transaction.latest.iter().copied().collect(), tip: transaction.tip }
+        Self { latest: transaction.latest_frames.iter().copied().collect(), tip: transaction.tip }
     }
 
     /// The size of the changed pages.
@@ -124,11 +124,9 @@ impl Bundle {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Progress {
     /// All commits up to this one are settled. A sync of a database needs no more than that.
-    // RENAME commits_safe_up_to -> commits_settled_up_to
-    pub commits_safe_up_to: ChangeNumber,
+    pub commits_settled_up_to: ChangeNumber,
     /// All changes up to this one are settled, those of files too. A response to a client needs that.
-    // RENAME changes_safe_up_to -> changes_settled_up_to
-    pub changes_safe_up_to: ChangeNumber,
+    pub changes_settled_up_to: ChangeNumber,
     /// Whether the log has refused a bundle, after which no later commit will be committed.
     pub is_refused: bool,
     /// Each record up to this one is *decided*: it is committed, or it has been given up as lost.
@@ -167,7 +165,7 @@ impl Pending {
     pub fn resume(newest_change: ChangeNumber, settled: ChangeNumber) -> Self {
         Self {
             newest_change,
-            progress: Progress { changes_safe_up_to: settled, ..Progress::default() },
+            progress: Progress { changes_settled_up_to: settled, ..Progress::default() },
             ..Self::default()
         }
     }
@@ -207,8 +205,7 @@ impl Pending {
     }
 
     /// Counts a change of a file, which uses up a change number.
-    // RENAME add_record -> note_file_change
-    pub fn add_record(&mut self) {
+    pub fn note_file_change(&mut self) {
         self.newest_change += 1;
     }
 
@@ -275,8 +272,7 @@ impl Pending {
 
     /// Marks the unsent bundle as sent and returns it, unless another one is on its way. The caller has to collect the
     /// records before another change is added, so that both reach up to the same moment.
-    // RENAME send -> mark_sent
-    pub fn send(&mut self, now: Duration) -> Option<&Bundle> {
+    pub fn mark_sent(&mut self, now: Duration) -> Option<&Bundle> {
         if self.sent.is_some() {
             return None;
         }
@@ -290,12 +286,11 @@ impl Pending {
     }
 
     /// Notes that the log has accepted the sent bundle.
-    // RENAME accept -> note_accepted
-    pub fn accept(&mut self, now: Duration) {
+    pub fn note_accepted(&mut self, now: Duration) {
         if let Some(sent) = self.sent.take() {
             let later_commits = self.unsent.as_ref().map_or(0, |unsent| unsent.commit_count);
             self.pacing.note_accepted(now, sent.commit_count + later_commits);
-            self.progress.commits_safe_up_to = sent.last_commit;
+            self.progress.commits_settled_up_to = sent.last_commit;
             self.note_changes_settled(sent.last_change);
         }
     }
@@ -303,8 +298,7 @@ impl Pending {
     /// Notes that the sent bundle has not reached the log, and never will. Its commits become unsent again, and the
     /// later commits are merged into it. Sending the old bundle alone would be wrong: the next attempt takes all
     /// records up to that moment along, and some of those may have been made after the later commits.
-    // RENAME abandon -> note_abandoned
-    pub fn abandon(&mut self) {
+    pub fn note_abandoned(&mut self) {
         let Some(mut bundle) = self.sent.take() else { return };
         if let Some(later) = self.unsent.take() {
             bundle.last_commit = later.last_commit;
@@ -315,8 +309,7 @@ impl Pending {
     }
 
     /// Notes that the log has refused the sent bundle. The later commits are built on it, so they are lost too.
-    // RENAME refuse -> note_refused
-    pub fn refuse(&mut self) {
+    pub fn note_refused(&mut self) {
         self.progress.is_refused = true;
         self.sent = None;
         self.unsent = None;
@@ -325,7 +318,8 @@ impl Pending {
     /// Notes that all changes up to this one are settled. A waiter calls this if records have gone without a bundle,
     /// because their change numbers are not known here.
     pub fn note_changes_settled(&mut self, change_number: ChangeNumber) {
-        self.progress.changes_safe_up_to = self.progress.changes_safe_up_to.max(change_number);
+        self.progress.changes_settled_up_to =
+            self.progress.changes_settled_up_to.max(change_number);
     }
 }
 

@@ -60,7 +60,7 @@ pub use error::{ErrorCause, NodeError};
 pub use fd_store::{MOUNT_DESCRIPTOR, next_daemon_follows};
 pub use health::{ContainerProblems, application_problem, is_application_problem};
 pub use recovery::{BlockCount, RecoveryMode, RecoveryReport, probe_voters, recover};
-pub use restoration::{FirstDatabase, found_with};
+pub use restoration::{FirstDatabase, found_cluster_with};
 use runtime_config::RuntimeConfig;
 pub use signals::Hangup;
 use signals::StopSignals;

@@ -139,7 +139,7 @@ impl Parts {
         let Self { context, directory, .. } = self;
         let databases = Arc::clone(&context.databases);
         let synced =
-            run_blocking(move || databases.closing().make_applied_durable(apply_timeout)).await;
+            run_blocking(move || databases.closing().stop_applying_and_sync(apply_timeout)).await;
         if let Err(error) = synced.and_then(|synced| Ok(synced?)) {
             tracing::warn!(%error, "cannot make the databases durable; the next start replays more of the log");
         }

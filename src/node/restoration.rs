@@ -26,8 +26,7 @@ pub struct FirstDatabase {
 
 /// Fills an empty data directory with the databases and a new Raft log. `claims` are the random numbers by which the
 /// new cluster recognises the old one's backup. If this is interrupted, `init --replace` sets aside what it left.
-// RENAME found_with -> found_cluster_with
-pub fn found_with(
+pub fn found_cluster_with(
     config: &Config,
     databases: &[FirstDatabase],
     claims: BackupClaims,

@@ -216,7 +216,7 @@ impl Scrubber {
     pub async fn check_copy(&self, name: DatabaseName, timeout: Duration) -> Copy {
         let databases = Arc::clone(&self.context.databases);
         let read = name.clone();
-        let read = tokio::task::spawn_blocking(move || databases.check(&read, timeout)).await;
+        let read = tokio::task::spawn_blocking(move || databases.verify_copy(&read, timeout)).await;
         let copy = read.unwrap_or_else(|error| Copy::Unread { why: error.to_string() });
         if matches!(copy, Copy::Damaged { .. }) {
             let this = self.clone();

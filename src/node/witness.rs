@@ -43,7 +43,7 @@ pub fn check_room(data_dir: &Path) -> CheckRoom {
 /// because they may be on this node only. Returns whether that has succeeded.
 async fn share(files: &FilesCell) -> bool {
     match files.get() {
-        Some(files) => files.retention.outdate_sent_blocks().await.is_ok(),
+        Some(files) => files.retention.require_resend_of_unused_blocks().await.is_ok(),
         None => true,
     }
 }

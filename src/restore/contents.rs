@@ -76,15 +76,13 @@ pub struct Contents {
     /// The downloaded tree. It is `None` if the backup has no ordinary files, or if one database is restored without it.
     pub tree: Option<TreeCopy>,
     /// The states of the databases.
-    // RENAME joint -> joint_plan
-    pub joint: JointPlan,
+    pub joint_plan: JointPlan,
 }
 
 impl Contents {
     /// Reads everything as of the last moment up to `at_ms`, or the newest one. There are no items if the path did not
     /// exist.
-    // RENAME read -> for_time
-    pub fn read(
+    pub fn for_time(
         source: &Source,
         workspace: &Workspace,
         root: &Path,
@@ -123,7 +121,7 @@ impl Contents {
         let tree = download_tree(source, workspace, &joint)?;
         let mut contents = Self::new(root, tree, joint)?;
         contents.add_entries()?;
-        for (name, plan) in contents.joint.plans.clone() {
+        for (name, plan) in contents.joint_plan.plans.clone() {
             if !name.is_tree() {
                 contents.add_database(name, plan);
             }
@@ -182,7 +180,7 @@ impl Contents {
                 }
             }
         }
-        Ok(Self { root: root.to_owned(), items: BTreeMap::new(), parents, tree, joint })
+        Ok(Self { root: root.to_owned(), items: BTreeMap::new(), parents, tree, joint_plan: joint })
     }
 
     /// Adds the tree's entries at and below the root.
@@ -214,7 +212,7 @@ impl Contents {
 
     /// Whether this is the placeholder of a database that is not restored. It must not come back as an empty file.
     fn is_orphaned_placeholder(&self, path: &Path, entry: &Entry) -> bool {
-        if database_name(path).is_some_and(|name| self.joint.plans.contains_key(&name)) {
+        if database_name(path).is_some_and(|name| self.joint_plan.plans.contains_key(&name)) {
             return false;
         }
         // A tombstone is the placeholder of a database that was being deleted.
@@ -280,7 +278,7 @@ impl Contents {
     /// Whether `backup.exclude` covered this path at the time of the restored state.
     pub fn was_excluded(&self, path: &Path) -> bool {
         let path = path.to_string_lossy();
-        self.joint.exclude.iter().any(|pattern| glob_matches(pattern, &path))
+        self.joint_plan.exclude.iter().any(|pattern| glob_matches(pattern, &path))
     }
 
     /// Whether the root is a directory.
@@ -295,7 +293,7 @@ impl Contents {
 
     /// Names the state for the user, as in `as of 2026-11-29 12:00:00.000Z (entry 4711 of the log)`.
     pub fn as_of(&self) -> String {
-        as_of(&self.joint)
+        as_of(&self.joint_plan)
     }
 }
 

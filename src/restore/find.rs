@@ -61,7 +61,7 @@ pub fn find(
     }
 
     // Then try it as a file or a directory.
-    let contents = Contents::read(source, workspace, root, at_ms)?;
+    let contents = Contents::for_time(source, workspace, root, at_ms)?;
     if !contents.items.is_empty() {
         return Ok(contents);
     }

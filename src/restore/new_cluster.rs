@@ -25,8 +25,7 @@ pub struct BackupDownload {
     pub directory: PathBuf,
     /// For each database, the backup files that give its chosen state. The states are chosen jointly, so that they are of
     /// one point in the Raft log if the backup has one.
-    // RENAME joint -> joint_plan
-    pub joint: JointPlan,
+    pub joint_plan: JointPlan,
     /// Lets the new cluster continue the backup. A *claim* is the random number by which the backup names the cluster
     /// that writes it. This has the original cluster's claim and the time of this restore. The new cluster may take over
     /// if the original one has not written since that time, and no longer runs.
@@ -53,11 +52,11 @@ impl BackupDownload {
         let newest = JointPlan::one_by_one(&source.target, &source.catalog, None, &all_databases);
         let restored_ms = signed_unix_ms().max(newest.map_or(0, |newest| newest.time_ms));
         let claims = BackupClaims::from_restore(source.catalog.summary.claim, restored_ms);
-        let download = Self { directory, joint, claims, damage, block_bytes: 0 };
+        let download = Self { directory, joint_plan: joint, claims, damage, block_bytes: 0 };
 
         // Check the room, less what an earlier attempt has downloaded. The directory may not exist yet.
         let downloaded_bytes = |name| download.file(name).metadata().map_or(0, |file| file.len());
-        let plans = download.joint.plans.iter();
+        let plans = download.joint_plan.plans.iter();
         let needed = plans.map(|(name, plan)| plan.bytes().saturating_sub(downloaded_bytes(name)));
         let existing_ancestor = download.directory.ancestors().find(|path| path.exists());
         check_room(existing_ancestor.unwrap_or(&download.directory), needed.sum())?;
@@ -74,7 +73,7 @@ impl BackupDownload {
     pub fn download(&mut self, source: &Source, blocks: &BlockStore) -> Result<()> {
         std::fs::create_dir_all(&self.directory).map_err(cannot("make", &self.directory))?;
         self.download_databases(source)?;
-        if self.joint.plans.contains_key(&DatabaseName::tree()) {
+        if self.joint_plan.plans.contains_key(&DatabaseName::tree()) {
             self.download_blocks(source, blocks)?;
         }
         source.check_damage(&self.damage)
@@ -82,7 +81,7 @@ impl BackupDownload {
 
     /// Downloads all databases. A damaged one is moved from the plans to `damage`.
     fn download_databases(&mut self, source: &Source) -> Result<()> {
-        let plans = Vec::from_iter(self.joint.plans.clone());
+        let plans = Vec::from_iter(self.joint_plan.plans.clone());
         let progress = source
             .progress("downloading databases", plans.iter().map(|(_, plan)| plan.bytes()).sum());
         let outcomes = in_parallel(THREADS, &plans, |(name, plan)| {
@@ -96,7 +95,7 @@ impl BackupDownload {
         })?;
         for ((name, _), outcome) in plans.iter().zip(outcomes) {
             if let Fetched::Damaged(why) = outcome {
-                self.joint.plans.remove(name);
+                self.joint_plan.plans.remove(name);
                 self.damage.insert(name.as_str().into(), why);
             }
         }

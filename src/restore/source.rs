@@ -90,7 +90,7 @@ impl Source {
         // Any restore may lack the changes of the last few seconds, which is the tolerance.
         let complete_until_ms = since_ms.max(found_ms) + TOLERANCE_MS;
         if at_ms > complete_until_ms {
-            return Err(BackupError::Older {
+            return Err(BackupError::OnlyOlderState {
                 time_ms: found_ms,
                 why: Shortfall::Outage { since_ms },
             });

@@ -119,12 +119,13 @@ fn a_database_is_the_same_by_itself_and_in_its_directory() {
 fn a_state_is_found_by_its_position_and_by_its_time() {
     let place = Place::new();
     let source = place.source().unwrap();
-    let txid = |contents: &Contents| contents.joint.plans.values().next().unwrap().position.txid;
+    let txid =
+        |contents: &Contents| contents.joint_plan.plans.values().next().unwrap().position.txid;
     let earlier =
         place.find(&source, "app.db", None, Some(Wanted::Position(Txid(3), None))).unwrap();
     assert_eq!(txid(&earlier), Txid(3));
     assert_eq!(
-        txid(&place.find(&source, "app.db", Some(earlier.joint.time_ms), None).unwrap()),
+        txid(&place.find(&source, "app.db", Some(earlier.joint_plan.time_ms), None).unwrap()),
         Txid(3)
     );
     assert!(txid(&place.find(&source, "app.db", None, None).unwrap()) > Txid(3));
@@ -157,13 +158,18 @@ fn a_time_that_the_node_has_not_backed_up_yet_needs_a_confirmation() {
     let source = Source { outage_since_ms: Some(newest_ms + 60_000), ..source };
     for root in ["app.db", ""] {
         let error = place.find(&source, root, Some(newest_ms + 120_000), None).err().unwrap();
-        let RestoreError::Backup(BackupError::Older { time_ms, why: Shortfall::Outage { .. } }) =
-            error
+        let RestoreError::Backup(BackupError::OnlyOlderState {
+            time_ms,
+            why: Shortfall::Outage { .. },
+        }) = error
         else {
             panic!("{error}");
         };
         for at_ms in [Some(time_ms), Some(newest_ms + 60_000), None] {
-            assert_eq!(place.find(&source, root, at_ms, None).unwrap().joint.time_ms, newest_ms);
+            assert_eq!(
+                place.find(&source, root, at_ms, None).unwrap().joint_plan.time_ms,
+                newest_ms
+            );
         }
     }
 }

@@ -39,7 +39,7 @@ pub fn download_tree_for_owner(
         |at_ms| JointPlan::new(&source.target, &source.catalog, at_ms, &DatabaseName::is_tree);
     let joint = match plan_tree(at_ms) {
         // The backup has the tree only as of the earlier `time_ms`. The owner and the mode of then are better than none.
-        Err(BackupError::Older { time_ms, .. }) => plan_tree(Some(time_ms)),
+        Err(BackupError::OnlyOlderState { time_ms, .. }) => plan_tree(Some(time_ms)),
         joint => joint,
     }?;
     let tree_bytes: u64 = joint.plans.values().map(Plan::bytes).sum();

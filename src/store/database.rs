@@ -39,7 +39,7 @@ use super::metadata::DatabaseMetadata;
 use super::pending_frames::PendingFrames;
 use super::ports::DaemonServices;
 use super::read::point::CommittedPages;
-use super::read::reader::Readers;
+use super::read::reader::ReadContext;
 use super::read::scrub::Scrubber;
 use super::restart::RestartState;
 use super::rollback_journal::RollbackJournal;
@@ -144,8 +144,7 @@ impl Database {
     }
 
     /// The connections to the daemon's lock table, the kernel's cache of the mount, and the Raft log.
-    // RENAME ports -> services
-    pub fn ports(&self) -> &DaemonServices {
+    pub fn services(&self) -> &DaemonServices {
         &self.services
     }
 
@@ -195,8 +194,7 @@ impl Database {
     }
 
     /// Reads and undoes the pending commits.
-    // RENAME tail -> pending_frames
-    pub fn tail(&self) -> PendingFrames<'_> {
+    pub fn pending_frames(&self) -> PendingFrames<'_> {
         PendingFrames::new(&self.handles, &self.history)
     }
 
@@ -209,8 +207,8 @@ impl Database {
     }
 
     /// Reads the whole database while it is in use.
-    pub fn readers(&self) -> Readers<'_> {
-        Readers::new(self)
+    pub fn readers(&self) -> ReadContext<'_> {
+        ReadContext::new(self)
     }
 
     /// Finds and repairs corrupted pages.
@@ -250,14 +248,13 @@ impl Database {
 
     /// The position of the last committed transaction, on which the next one builds. It is ahead of
     /// [`Self::position`] while a local writer has not made its transaction visible yet.
-    // RENAME head -> committed_position
-    pub fn head(&self) -> Position {
+    pub fn committed_position(&self) -> Position {
         self.history.head_position()
     }
 
     /// The Raft log entry of the last committed transaction.
     pub fn applied(&self) -> EntryId {
-        self.history.applied()
+        self.history.head_entry()
     }
 
     /// The page size in bytes, or 0 while the database is empty.
@@ -365,7 +362,7 @@ impl Database {
 
     /// Sizes for the metrics.
     pub fn sizes(&self) -> Result<Sizes, StoreError> {
-        let (frames, backfilled) = self.wal().backfill()?;
+        let (frames, backfilled) = self.wal().frames_and_backfilled()?;
         let wal = self.handles.wal_len()?;
         Ok(Sizes { database: self.handles.database_len()?, wal, frames, backfilled })
     }

@@ -72,14 +72,12 @@ impl JournalChoice {
     }
 
     /// Whether programs of this node use a rollback journal, though the file says WAL.
-    // RENAME is_wal_left -> has_left_wal_mode
-    pub fn is_wal_left(&self) -> bool {
+    pub fn has_left_wal_mode(&self) -> bool {
         self.wal_left.load(Ordering::Acquire)
     }
 
     /// Sets whether programs of this node have left WAL mode. [`Self::save`] writes that to disk.
-    // RENAME set_wal_left -> set_left_wal_mode
-    pub fn set_wal_left(&self, left: bool) {
+    pub fn set_left_wal_mode(&self, left: bool) {
         self.wal_left.store(left, Ordering::Release);
     }
 
@@ -92,7 +90,7 @@ impl JournalChoice {
 
     /// Whether this node uses a rollback journal though the file says WAL, because of either of the first two flags.
     pub fn overrides_to_rollback(&self) -> bool {
-        self.is_wal_left() || self.wal_suspended.load(Ordering::Acquire)
+        self.has_left_wal_mode() || self.wal_suspended.load(Ordering::Acquire)
     }
 
     /// Saves the choice for the next start.
@@ -100,7 +98,7 @@ impl JournalChoice {
     /// # Errors
     /// The file system reports an error.
     pub fn save(&self) -> Result<(), StoreError> {
-        save_wal_left(&self.location.directory(), self.is_wal_left())
+        save_wal_left(&self.location.directory(), self.has_left_wal_mode())
     }
 
     /// Whether the mount shows a `-wal` file to programs of this node.
@@ -135,7 +133,7 @@ impl JournalChoice {
     /// # Errors
     /// The file cannot be read.
     pub fn patch_header(&self, offset: u64, bytes: &mut [u8]) -> Result<(), StoreError> {
-        if !self.is_wal_left() || offset >= header::SIZE as u64 {
+        if !self.has_left_wal_mode() || offset >= header::SIZE as u64 {
             return Ok(());
         }
         let mut head = [0; header::SIZE];
@@ -169,7 +167,7 @@ impl JournalChoice {
     /// Drops the header from the kernel's cache if this node has left WAL mode. Programs then see a change counter that
     /// moves with every transaction, whether it wrote the first page or not.
     pub(crate) fn invalidate_header(&self, services: &DaemonServices) {
-        if self.is_wal_left() {
+        if self.has_left_wal_mode() {
             // The kernel drops the whole page of its cache that has this byte.
             services.cache().invalidate(0, 1);
         }
@@ -210,16 +208,16 @@ mod tests {
         let fixture = Fixture::new(JournalMode::Wal);
         let choice = fixture.database.journal_choice();
         let next_start = || JournalChoice::new(choice.handles.clone(), choice.history.clone());
-        choice.set_wal_left(true);
-        assert!(!next_start().is_wal_left());
+        choice.set_left_wal_mode(true);
+        assert!(!next_start().has_left_wal_mode());
         choice.save().unwrap();
-        assert!(next_start().is_wal_left());
+        assert!(next_start().has_left_wal_mode());
     }
 
     #[test]
     fn programs_that_left_wal_mode_see_a_counter_of_transactions() {
         let mut fixture = Fixture::new(JournalMode::Wal);
-        fixture.database.journal_choice().set_wal_left(true);
+        fixture.database.journal_choice().set_left_wal_mode(true);
         let shown_counter = |fixture: &Fixture| {
             let mut bytes = fixture.file();
             fixture.database.journal_choice().patch_header(0, &mut bytes).unwrap();

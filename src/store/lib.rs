@@ -125,7 +125,7 @@ pub use own::{OwnConnection, OwnPages, OwnTransaction};
 pub use pending_frames::PendingFrames;
 pub use ports::DaemonServices;
 pub use read::point::CommittedPages;
-pub use read::reader::Readers;
+pub use read::reader::ReadContext;
 pub use read::scrub::Scrubber;
 pub use read::{Image, IncrementalRead, ScrubFindings, Snapshot};
 pub use restart::RestartState;

@@ -15,7 +15,7 @@ use super::error::{StoreError, io_at};
 use super::file_handles::FileHandles;
 use super::files::shm::ShmView;
 use super::location::Location;
-use super::ports::{APPLIER_LOCK_OWNER, DaemonServices};
+use super::ports::{DaemonServices, WAL_RESTART_LOCK_OWNER};
 use litefs_py_base::ports::{ByteRange, LockFile, LockKind};
 use litefs_py_logic::sqlite::index_header::READ_MARK_NOT_USED;
 use litefs_py_logic::sqlite::locks::{READ0, READERS};
@@ -91,8 +91,7 @@ impl<'a> LiveWal<'a> {
     }
 
     /// The number of committed frames in the WAL, and how many of them are in the database file.
-    // RENAME backfill -> frames_and_backfilled
-    pub fn backfill(&self) -> Result<(u32, u32), StoreError> {
+    pub fn frames_and_backfilled(&self) -> Result<(u32, u32), StoreError> {
         if !self.handles.is_open() {
             return Ok((0, 0));
         }
@@ -217,8 +216,10 @@ impl<'a> LiveWal<'a> {
 
     /// Empties the WAL before the file is changed in place. Otherwise readers would see the WAL's
     /// frames instead of the new pages.
-    // RENAME empty -> restart_if_has_frames
-    pub(crate) fn empty(&self, services: &DaemonServices) -> Result<(), StoreError> {
+    pub(crate) fn restart_if_has_frames(
+        &self,
+        services: &DaemonServices,
+    ) -> Result<(), StoreError> {
         let view = self.view()?;
         let live = self.live_header(&view)?;
         if live.max_frame == 0 || self.try_restart(&view, &live, services)? {
@@ -242,7 +243,7 @@ impl<'a> LiveWal<'a> {
             return Ok(false);
         }
         let locks = services.locks();
-        let lock = |range, kind| locks.lock(APPLIER_LOCK_OWNER, LockFile::Shm, range, kind);
+        let lock = |range, kind| locks.lock(WAL_RESTART_LOCK_OWNER, LockFile::Shm, range, kind);
         let file_readers = ByteRange { start: READ0, end: READ0 };
         let wal_readers = ByteRange { start: READ0 + 1, end: READ0 + READERS as u64 - 1 };
         // A shared lock on READ0 marks a reader that uses the database file alone. It keeps checkpoints from starting.
@@ -342,7 +343,7 @@ mod tests {
         assert_eq!(wal.pages_in_frames(&wal.view().unwrap(), 1, 4).unwrap(), [1, 2]);
         assert!(wal.has_frame(2).unwrap());
         fixture.database.checkpoints().run(CheckpointMode::Passive).unwrap();
-        assert_eq!(wal.backfill().unwrap(), (4, 4));
+        assert_eq!(wal.frames_and_backfilled().unwrap(), (4, 4));
         assert!(!wal.has_frame(2).unwrap());
     }
 
@@ -350,7 +351,7 @@ mod tests {
     fn the_wal_is_emptied_only_when_nobody_needs_its_frames() {
         let mut fixture = Fixture::new(JournalMode::Wal);
         fixture.append();
-        let empty = || fixture.database.wal().empty(fixture.database.ports());
+        let empty = || fixture.database.wal().restart_if_has_frames(fixture.database.services());
         assert!(matches!(empty(), Err(StoreError::Busy { .. })));
         fixture.database.checkpoints().run(CheckpointMode::Passive).unwrap();
         assert!(fixture.lock(LockFile::Shm, READ0 + 1, LockKind::Shared));

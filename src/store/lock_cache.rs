@@ -112,7 +112,7 @@ impl<'a> LockCacheFiles<'a> {
         let path = self.path(handle, owner);
         let shm = Shm::create(&path).map_err(io_at("making", &path))?;
         let view = shm.view().map_err(io_at("making", &path))?;
-        let file = shm.file().try_clone().map_err(io_at("making", &path))?;
+        let file = shm.backing_file().try_clone().map_err(io_at("making", &path))?;
         Ok((LockCache { handle, owner, view }, file))
     }
 

@@ -69,8 +69,8 @@ impl Database {
         let sums = if checksums_from_file { ChecksumFile::Closed } else { ChecksumFile::Missing };
         let location = Location::new(metadata.name.clone(), directory);
         let state = HistoryState {
-            table,
-            sums,
+            page_checksums: table,
+            checksum_file: sums,
             checksums_from_file,
             incarnation,
             head,

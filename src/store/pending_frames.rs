@@ -62,8 +62,7 @@ impl<'a> PendingFrames<'a> {
 
     /// Makes a tail that is overdue, because no quorum answers, survive a power loss. It syncs the files and creates a
     /// marker, by which the next start knows to copy the database to `aside` before it discards the WAL.
-    // RENAME sync_overdue -> mark_overdue
-    pub fn sync_overdue(&self) -> Result<(), StoreError> {
+    pub fn mark_overdue(&self) -> Result<(), StoreError> {
         let files = self.handles.files()?;
         let path = self.overdue_path();
         let sync = || {

@@ -22,8 +22,7 @@ use litefs_py_base::ports::{
 
 /// The lock owner under which this crate takes read locks to restart a WAL. The caller holds the WAL write lock under
 /// another owner.
-// RENAME APPLIER_LOCK_OWNER -> WAL_RESTART_LOCK_OWNER
-pub const APPLIER_LOCK_OWNER: u64 = 1;
+pub const WAL_RESTART_LOCK_OWNER: u64 = 1;
 
 /// Lock owners from this number on belong to this crate. Each checkpoint and each snapshot gets its
 /// own.

@@ -129,7 +129,7 @@ impl AppliedState {
     pub fn from_state(state: &HistoryState) -> Self {
         Self {
             incarnation: state.incarnation,
-            page_size: state.table.page_size(),
+            page_size: state.page_checksums.page_size(),
             head: state.head,
             visible: state.visible,
         }
@@ -142,8 +142,7 @@ impl AppliedState {
     }
 
     /// Reads the progress of a database whose files the previous daemon had closed.
-    // RENAME load_closed -> load_state_at_close
-    pub fn load_closed(directory: &Path) -> Option<Self> {
+    pub fn load_state_at_close(directory: &Path) -> Option<Self> {
         postcard::from_bytes(&fs::read(directory.join(APPLIED)).ok()?).ok()
     }
 }
@@ -152,8 +151,7 @@ impl AppliedState {
 ///
 /// # Errors
 /// The file system reports an error.
-// RENAME forget_applied -> remove_state_at_close
-pub fn forget_applied(directory: &Path) -> Result<(), StoreError> {
+pub fn remove_state_at_close(directory: &Path) -> Result<(), StoreError> {
     let path = directory.join(APPLIED);
     remove_if_there(&path).map_err(io_at("removing", &path))
 }
@@ -163,15 +161,14 @@ pub fn forget_applied(directory: &Path) -> Result<(), StoreError> {
 ///
 /// # Errors
 /// The file can neither be written nor removed.
-// RENAME save_applied -> save_state_at_close
-pub fn save_applied(directory: &Path, state: &HistoryState) -> Result<(), StoreError> {
+pub fn save_state_at_close(directory: &Path, state: &HistoryState) -> Result<(), StoreError> {
     let written = match postcard::to_vec(&AppliedState::from_state(state)) {
         Ok(bytes) => fs::write(directory.join(APPLIED), bytes),
         Err(error) => Err(std::io::Error::other(error)),
     };
     if let Err(error) = written {
         tracing::debug!(?directory, %error, "the next start replays the log into this database");
-        return forget_applied(directory);
+        return remove_state_at_close(directory);
     }
     Ok(())
 }

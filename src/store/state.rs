@@ -67,11 +67,9 @@ pub enum TailStage {
 /// The positions and page checksums of one database.
 pub struct HistoryState {
     /// The checksum of every page as of `head`.
-    // RENAME table -> page_checksums
-    pub table: ChecksumTable,
+    pub page_checksums: ChecksumTable,
     /// The copy of the table on disk.
-    // RENAME sums -> checksum_file
-    pub sums: ChecksumFile,
+    pub checksum_file: ChecksumFile,
     /// Whether the table was loaded from the checksum file at the start, so that the pages were not read.
     pub checksums_from_file: bool,
     pub incarnation: Option<Incarnation>,
@@ -98,10 +96,12 @@ impl HistoryState {
 
     /// Applies a transaction to the checksums. `directory` returns the directory of the checksum file.
     pub fn update_checksums(&mut self, directory: &dyn Fn() -> PathBuf, preview: &Preview) {
-        let has_new_page_size = self.table.page_size() != preview.page_size;
-        self.table.adopt(preview);
+        let has_new_page_size = self.page_checksums.page_size() != preview.page_size;
+        self.page_checksums.adopt(preview);
         self.watches.note(preview.sums());
-        if let Err(error) = self.sums.adopt(directory, &self.table, preview, has_new_page_size) {
+        if let Err(error) =
+            self.checksum_file.adopt(directory, &self.page_checksums, preview, has_new_page_size)
+        {
             tracing::warn!(
                 database = %self.metadata.name, %error,
                 "could not write the checksum file; the next start reads the whole database"

@@ -33,8 +33,7 @@ pub struct WalWriterState {
 
 impl LiveWal<'_> {
     /// Reads the native library's flags for the present writer. Returns `None` if the wal-index cannot be read.
-    // RENAME writer -> writer_flags
-    pub fn writer(&self) -> Option<WalWriterState> {
+    pub fn writer_flags(&self) -> Option<WalWriterState> {
         let view = self.header_view().ok()?;
         Some(WalWriterState {
             awaits_verdict: view.load(0, GROUP_WORD) & WRITER_AWAITS_VERDICT != 0,

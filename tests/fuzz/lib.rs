@@ -26,12 +26,12 @@ const fn target(name: &'static str, check: fn(&[u8]), seeds: fn() -> Vec<Vec<u8>
 
 pub const TARGETS: [Target; 19] = [
     target("ltx", ltx::fuzzing::file, ltx::fuzzing::files),
-    target("sqlite_wal", sqlite::fuzzing::wal, sqlite::fuzzing::wals),
-    target("sqlite_journal", sqlite::fuzzing::journal, sqlite::fuzzing::journals),
-    target("sqlite_header", sqlite::fuzzing::header, sqlite::fuzzing::headers),
-    target("sqlite_index", sqlite::fuzzing::index, sqlite::fuzzing::indexes),
-    target("capture_wal", capture::fuzzing::wal, capture::fuzzing::wals),
-    target("capture_journal", capture::fuzzing::journal, capture::fuzzing::journals),
+    target("sqlite_wal", sqlite::fuzzing::wal, sqlite::fuzzing::wal_seeds),
+    target("sqlite_journal", sqlite::fuzzing::journal, sqlite::fuzzing::journal_seeds),
+    target("sqlite_header", sqlite::fuzzing::header, sqlite::fuzzing::header_seeds),
+    target("sqlite_index", sqlite::fuzzing::index, sqlite::fuzzing::index_seeds),
+    target("capture_wal", capture::fuzzing::wal, capture::fuzzing::wal_seeds),
+    target("capture_journal", capture::fuzzing::journal, capture::fuzzing::journal_seeds),
     target("mesh_frame", mesh::fuzzing::frame, mesh::fuzzing::frames),
     target("mesh_message", mesh::fuzzing::message, mesh::fuzzing::messages),
     target("mesh_join", mesh::fuzzing::joining, mesh::fuzzing::joinings),

@@ -109,7 +109,7 @@ fn id(number: usize) -> EntryId {
 }
 
 fn connect(database: &Database) {
-    database.ports().connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
+    database.services().connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
 }
 
 impl Subject for Install {
@@ -117,7 +117,7 @@ impl Subject for Install {
 
     fn work(&self, directory: &Path, notes: Notes<'_, Note>) {
         let (store, _) = Store::open(directory, SystemTime::UNIX_EPOCH).unwrap();
-        let database = store.create_slot(&DatabaseName::new("a.db").unwrap()).unwrap();
+        let database = store.create_empty(&DatabaseName::new("a.db").unwrap()).unwrap();
         connect(&database);
         notes(Note::Logged(1));
         database.apply_in_place(&self.ours[0].ltx[..], id(0)).unwrap();

@@ -96,8 +96,8 @@ impl Life<'_> {
 
     fn made(&self, name: &str) -> Arc<Database> {
         self.database(name).unwrap_or_else(|| {
-            let made = self.store.create_slot(&DatabaseName::new(name).unwrap()).unwrap();
-            made.ports().connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
+            let made = self.store.create_empty(&DatabaseName::new(name).unwrap()).unwrap();
+            made.services().connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
             made
         })
     }
@@ -217,7 +217,7 @@ impl Subject for Databases {
         let notes = go_on.unwrap_or(&mut nobody);
         let mut life = Life { of: self, store, log, serving: false, notes };
         for database in recovered.databases {
-            database.ports().connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
+            database.services().connect(Arc::new(Locks::default()), Arc::new(NoKernelCache));
         }
         life.check_purged(purged, going);
         for (index, entry) in life.log.clone().into_iter().filter(|(index, _)| *index > purged) {

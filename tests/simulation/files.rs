@@ -221,7 +221,7 @@ fn count(files: &Files, sim: &Sim) -> Result<()> {
         COUNTED.fetch_max(value, Ordering::Relaxed);
         Ok(())
     });
-    block_on(files.locks.unlock(|other, _| *other == locker, UNSEEN)).and(counted)
+    block_on(files.locks.unlock_matching(|other, _| *other == locker, UNSEEN)).and(counted)
 }
 
 /// Creates the file, or finds it if it exists.

@@ -86,7 +86,7 @@ impl History {
     pub fn read(&self, files: &Files, connection: &Connection) -> Option<Found> {
         let (listed, _) = files.names.list(self.directory, (b"", &[u8::MAX]), u32::MAX).ok()?;
         let names: Vec<_> = listed.iter().map(|(name, ..)| &name[..]).collect();
-        let entries = files.names.entries_named(self.directory, &names).ok()?;
+        let entries = files.names.rows_of_names(self.directory, &names).ok()?;
         let mut found = Found {
             numbers: BTreeSet::new(),
             are_files_whole: true,

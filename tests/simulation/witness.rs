@@ -40,7 +40,10 @@ pub fn begin(up: &Up) {
     let raft = Arc::clone(&up.raft);
     let files = Arc::clone(&up.files);
     tokio::spawn(async move {
-        raft.manage_loan(|| async { files.retention.outdate_sent_blocks().await.is_ok() }).await;
+        raft.manage_loan(|| async {
+            files.retention.require_resend_of_unused_blocks().await.is_ok()
+        })
+        .await;
     });
     let raft = Arc::clone(&up.raft);
     tokio::spawn(async move {

@@ -556,12 +556,18 @@ fn serving_begins_while_entries_still_arrive() {
             serves = database.begin_to_serve().unwrap();
         }
         assert!(database.state().is_visible(half) && !database.state().is_visible(all));
-        assert!(!newcomer.databases.visibility().delay().is_zero(), "something waits to be shown");
+        assert!(
+            !newcomer.databases.visibility().longest_lag().is_zero(),
+            "something waits to be shown"
+        );
         newcomer.databases.begin_to_serve().unwrap();
         assert!(!database.state().is_visible(all), "it waited for the rest");
         eventually("the rest is applied, too", || database.state().is_visible(all));
-        assert!(newcomer.databases.visibility().delay().is_zero());
-        assert_eq!(database.store().head(), cluster.database(1, "app.db").store().head());
+        assert!(newcomer.databases.visibility().longest_lag().is_zero());
+        assert_eq!(
+            database.store().committed_position(),
+            cluster.database(1, "app.db").store().committed_position()
+        );
     });
 }
 
@@ -573,7 +579,7 @@ fn a_stop_keeps_what_is_applied() {
         eventually("half of it is applied", || database.begin_to_serve().unwrap());
         // The node may apply entries as fast as they come, so the last one comes after the stop.
         newcomer.group.apply_up_to(all - 1);
-        newcomer.databases.closing().make_applied_durable(Duration::ZERO).unwrap();
+        newcomer.databases.closing().stop_applying_and_sync(Duration::ZERO).unwrap();
         newcomer.group.apply_up_to(all);
         let kept = database.store().metadata().applied.index;
         assert!((half..all).contains(&kept), "{kept} of {all}");

@@ -272,11 +272,11 @@ fn queued_entries_do_not_bring_back_a_database_that_a_snapshot_lacks() {
         let hold = |kind| begun.daemon_locks().lock(77, LockFile::Database, RESERVED, kind);
         assert!(hold(LockKind::Exclusive));
         assert_eq!(sqlite(&theirs, "create table old(a)"), Ok(String::new()));
-        eventually("the entry is queued", || begun.state().behind() == 1);
+        eventually("the entry is queued", || begun.state().queued_entries() == 1);
         cluster.cut(2);
         std::fs::remove_file(&theirs).unwrap();
         let installs = Installation::begin(cluster, &cluster.state(1)).run();
-        eventually("the queue is dropped", || begun.state().behind() == 0);
+        eventually("the queue is dropped", || begun.state().queued_entries() == 0);
         hold(LockKind::Unlock);
         installs.join().unwrap();
         assert_eq!(begun.store().position().txid.0, 0);

@@ -95,5 +95,5 @@ pub(crate) fn check_ports(
     }
     let is_new =
         |address: &SocketAddr| already_listening.iter().all(|old| old.port() != address.port());
-    settings.listen.iter().copied().filter(is_new).try_for_each(DevMachine::check_unused)
+    settings.listen_addresses.iter().copied().filter(is_new).try_for_each(DevMachine::check_unused)
 }

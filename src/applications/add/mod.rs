@@ -158,7 +158,7 @@ pub fn launch_stored(
     last_approval: Option<&Approval>,
 ) -> Result<Placement, Error> {
     let id = stored.store(context)?;
-    check_complete(&settings::from_definition(context, &stored.definition)?.data())?;
+    check_complete(&settings::from_definition(context, &stored.definition)?.app_directory())?;
     launch(context, &id, last_approval)
 }
 

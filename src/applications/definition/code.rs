@@ -95,7 +95,7 @@ fn hash_of(path: &Path, data: &Path) -> String {
 impl CodeFingerprint {
     /// Finds and hashes the code of an application on this machine. `payload` is its command, units or Compose project.
     pub(super) fn read(settings: &Settings, payload: &Payload) -> Self {
-        Self::at(find_code_paths(settings, payload), &settings.data())
+        Self::at(find_code_paths(settings, payload), &settings.app_directory())
     }
 
     /// Hashes these paths. `data` is the application's directory.

@@ -23,7 +23,7 @@ use super::undo_plan::RestartPlan;
 use litefs_py_base::accounts::Accounts;
 use litefs_py_base::durable;
 use litefs_py_guard::compose::images::Image;
-use litefs_py_guard::compose::layer::{Layer, START_TIME};
+use litefs_py_guard::compose::layer::{Layer, STARTUP_DURATION};
 use litefs_py_guard::compose::{Docker, Invocation, ProjectContainers};
 use litefs_py_guard::confinement::directory_to_choose;
 use litefs_py_guard::error::GuardError;
@@ -73,7 +73,7 @@ impl Original {
         if let Some(units) = payload.units() {
             let active =
                 units.all().filter(|unit| unit.is_active()).map(|unit| unit.0.clone()).collect();
-            let starters = units.starters().map_err(GuardError::system("ask systemd"))?;
+            let starters = units.boot_starters().map_err(GuardError::system("ask systemd"))?;
             return Ok(Self::Units {
                 units: units.clone(),
                 active,
@@ -82,7 +82,7 @@ impl Original {
             });
         }
         // `model` is a project's Compose configuration, and `layout` says which of its volumes are replicated.
-        let Some((project, (model, layout))) = payload.planned_project() else {
+        let Some((project, (model, layout))) = payload.project_with_layout() else {
             return Ok(Self::Command);
         };
         // Find the services whose image name, such as `shop:latest`, no longer stands for their container's image.
@@ -236,7 +236,7 @@ fn first_lost_file(
 ) -> Option<String> {
     let successor = successors.running().find(|container| container.name() == kept.original)?;
     let root = PathBuf::from(format!("/proc/{}/root", successor.state.pid));
-    let deadline = Instant::now() + START_TIME;
+    let deadline = Instant::now() + STARTUP_DURATION;
     let appears_in_time = |file: &PathBuf| {
         let path = root.join(file.strip_prefix("/").unwrap_or(Path::new("")));
         while path.symlink_metadata().is_err() {

@@ -150,8 +150,7 @@ impl StoredUndoPlan {
     }
 
     /// Locks and reads the stored plan, or returns `None` if there is none. Waits while another process has the lock.
-    // RENAME take -> lock_and_read
-    pub fn take(installation: &Installation) -> Result<Option<Self>, GuardError> {
+    pub fn lock_and_read(installation: &Installation) -> Result<Option<Self>, GuardError> {
         let path = plan_path(installation);
         let read = || {
             let lock = File::open(&path)?;

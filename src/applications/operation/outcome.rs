@@ -85,7 +85,7 @@ impl Operation<'_> {
             // Once the operation has left the history, its release has the outcome.
             let Some(status) = history.operation.take().filter(|it| it.release == self.release)
             else {
-                return Ok(history.numbered(self.release).cloned());
+                return Ok(history.release_by_number(self.release).cloned());
             };
             let action = match status.phase {
                 OperationPhase::Reverting => {

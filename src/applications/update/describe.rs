@@ -27,7 +27,7 @@ impl Update<'_> {
         // `run` sets.
         let mut definition = (**definition).clone();
         self.mark_if_program_replaced(&mut definition, adoption);
-        let replacement = present.why_code_is_replaced(&definition, &settings.data());
+        let replacement = present.why_code_is_replaced(&definition, &settings.app_directory());
         text += &self.strategy.describe(context, replacement.is_some());
         if self.strategy == Strategy::Roll {
             return Ok(text);
@@ -35,7 +35,7 @@ impl Update<'_> {
         check_can_save(context, settings)?;
         // In the first two arms, a client may have reached the failed release, so it is not taken back.
         let after_failure = match (adoption.obstacle_to_holding_clients(), replacement) {
-            _ if self.request.as_started => {
+            _ if self.request.adopts_started_containers => {
                 "It has run already, so it stays even if it does not pass.".to_owned()
             }
             (Some(why), _) => format!(

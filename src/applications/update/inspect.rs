@@ -52,12 +52,12 @@ pub fn inspect(
 ) -> Result<Adoption, Error> {
     let mut settings = settings_here(context, definition)?;
     let present_settings = settings::from_definition(context, present)?;
-    check_ports(context, &settings, &present_settings.listen)?;
-    if settings.data() != present_settings.data() {
+    check_ports(context, &settings, &present_settings.listen_addresses)?;
+    if settings.app_directory() != present_settings.app_directory() {
         let why = format!(
             "the data of {} is in {}, and --data cannot change that",
             context.app_name,
-            present_settings.data().display()
+            present_settings.app_directory().display()
         );
         return Err(Error::Usage(why));
     }
@@ -83,7 +83,7 @@ pub fn inspect(
                 inherit_compose_options(context, args, project, invocation)?;
             }
             // An update that takes over containers which were started by hand uses their images.
-            if !args.as_started {
+            if !args.adopts_started_containers {
                 let _progress = context.observer.step("pulling and building the images".to_owned());
                 let which = if args.pull { Pull::Newest } else { Pull::Missing };
                 block_on(provide_images(invocation, which))?;
@@ -93,7 +93,7 @@ pub fn inspect(
     }
     let adoption_options = AdoptionOptions {
         copies_images: args.common.copies_images,
-        uses_container_images: args.as_started,
+        uses_container_images: args.adopts_started_containers,
         is_forced: args.force,
     };
     block_on(async {

@@ -49,8 +49,7 @@ pub struct UpdateRequest {
     /// Older images and other ports are accepted.
     pub force: bool,
     /// The update takes over the containers that somebody has started on this machine.
-    // RENAME as_started -> adopts_started_containers
-    pub as_started: bool,
+    pub adopts_started_containers: bool,
 }
 
 /// Where the new definition comes from.
@@ -113,7 +112,7 @@ impl<'a> Update<'a> {
         // to decide about each, with `--replicate` or `--local`. That does not apply if the update takes over
         // containers that were started by hand.
         if let Some(status) = &context.application()?
-            && !request.as_started
+            && !request.adopts_started_containers
             && let Some(active_node) = &status.node
             && let Some(findings) = status.active_findings()
         {
@@ -219,7 +218,7 @@ impl<'a> Update<'a> {
         transfer: &mut Transfer,
     ) -> Result<Deployed, Error> {
         // Containers that were started by hand have been working on the data, so there is nothing to go back to.
-        let is_started_by_hand = self.request.as_started;
+        let is_started_by_hand = self.request.adopts_started_containers;
         if !is_started_by_hand {
             deployment.begin_saving_data()?;
         }

@@ -25,7 +25,8 @@ impl Update<'_> {
     /// That requires code outside the definition, as a command or a service has. An update has another purpose if it
     /// has `--pull` for a Compose project, takes over started containers, or states this machine's `--app-version`.
     fn may_mean_code(&self, adoption: &Adoption) -> bool {
-        let UpdateRequest { common, pull, as_started, .. } = self.request;
+        let UpdateRequest { common, pull, adopts_started_containers: as_started, .. } =
+            self.request;
         let is_compose_project = adoption.bundle.is_some();
         let is_pull = *pull && is_compose_project;
         adoption.has_outside_code() && !is_pull && !as_started && common.given.app_version.is_none()

@@ -62,8 +62,7 @@ pub struct KeptCopy {
     /// The time of the first kept state that it no longer serves, because the database has changed or is gone. It is
     /// `None` if there is no such state yet.
     #[serde(rename = "until_ms")]
-    // RENAME until_ms -> superseded_at_ms
-    pub until_ms: Option<i64>,
+    pub superseded_at_ms: Option<i64>,
     /// The transaction id and the checksum of the database in this copy.
     pub position: Position,
     /// This is `None` if the continuous backup was damaged when the copy was to be made.
@@ -76,12 +75,10 @@ pub struct KeptCopy {
 pub struct CopyContent {
     /// The file name, without its extension, of the copy's page checksums and of its list of blocks. It never changes.
     #[serde(rename = "id")]
-    // RENAME id -> sums_stem
-    pub id: String,
+    pub sums_stem: String,
     /// The file name, without its extension, of the copy's pages. It equals `sums_stem` until a merge writes a new file.
     #[serde(rename = "file")]
-    // RENAME file -> pages_stem
-    pub file: String,
+    pub pages_stem: String,
     /// Whether it has all pages, and not only those that differ from the copy before.
     #[serde(rename = "is_whole")]
     pub is_full_copy: bool,
@@ -104,21 +101,21 @@ impl KeptCopy {
 
     /// Whether this copy is the one for that state.
     pub fn serves(&self, state: &KeptState) -> bool {
-        self.from_ms <= state.time_ms && self.until_ms.is_none_or(|ms| state.time_ms < ms)
+        self.from_ms <= state.time_ms && self.superseded_at_ms.is_none_or(|ms| state.time_ms < ms)
     }
 }
 
 impl CopyContent {
     pub fn pages_path(&self) -> String {
-        format!("{}/{}.ltx", kept_directory(), self.file)
+        format!("{}/{}.ltx", kept_directory(), self.pages_stem)
     }
 
     pub fn sums_path(&self) -> String {
-        format!("{}/{}.sums", kept_directory(), self.id)
+        format!("{}/{}.sums", kept_directory(), self.sums_stem)
     }
 
     pub fn blocks_path(&self) -> Option<String> {
-        self.uses_blocks.then(|| format!("{}/{}.blocks", kept_directory(), self.id))
+        self.uses_blocks.then(|| format!("{}/{}.blocks", kept_directory(), self.sums_stem))
     }
 
     pub fn paths(&self) -> impl Iterator<Item = String> + use<> {
@@ -135,7 +132,8 @@ pub fn kept_directory() -> String {
 pub fn mark_damaged(chain: &mut [KeptCopy], file: &str) {
     let mut is_base_damaged = false;
     for content in chain.iter_mut().filter_map(|copy| copy.content.as_mut()) {
-        content.is_damaged |= content.file == file || (is_base_damaged && !content.is_full_copy);
+        content.is_damaged |=
+            content.pages_stem == file || (is_base_damaged && !content.is_full_copy);
         is_base_damaged = content.is_damaged;
     }
 }

@@ -37,8 +37,7 @@ pub struct LineInfo {
     pub began_ms: i64,
     /// The database's transaction at `began_ms`, which is the earliest that is restored from this line.
     #[serde(rename = "first")]
-    // RENAME first -> first_txid
-    pub first: Txid,
+    pub first_txid: Txid,
     /// The transaction of the full copy. It is earlier than `first_txid` if the full copy is a duplicate.
     #[serde(rename = "whole")]
     pub full_copy_txid: Txid,

@@ -37,5 +37,5 @@ pub fn is_before_horizon(catalog: &Catalog, at_ms: Option<i64>) -> bool {
 
 /// The error for a time after this kept state, of which the lines have expired.
 pub fn expired_error(state: &KeptState) -> BackupError {
-    BackupError::Older { time_ms: state.time_ms, why: Shortfall::Expired }
+    BackupError::OnlyOlderState { time_ms: state.time_ms, why: Shortfall::Expired }
 }

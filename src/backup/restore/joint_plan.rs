@@ -96,7 +96,7 @@ impl JointPlan {
             Freshness::Unlinked => self.find_later_state_in_lines(target, catalog, at_ms)?,
         };
         match shortfall {
-            Some(why) => Err(BackupError::Older { time_ms, why }),
+            Some(why) => Err(BackupError::OnlyOlderState { time_ms, why }),
             None => Ok(()),
         }
     }
@@ -201,6 +201,7 @@ impl JointPlan {
                 && self.plans.get(name).is_some_and(|common| common.position != plan.position)
         };
         let later = separate.plans.into_iter().find(is_later);
-        Ok(later.map(|(name, plan)| Shortfall::LaterAlone { name, time_ms: plan.time_ms }))
+        Ok(later
+            .map(|(name, plan)| Shortfall::LaterStateOfOneDatabase { name, time_ms: plan.time_ms }))
     }
 }

@@ -78,7 +78,7 @@ impl Plan {
         checksum: Option<Checksum>,
     ) -> Result<Self, BackupError> {
         let mut nearest = None;
-        for line in lines.iter().rev().filter(|line| line.first <= txid) {
+        for line in lines.iter().rev().filter(|line| line.first_txid <= txid) {
             let plan = Self::in_line(target, database, line, Wanted::Position(txid, checksum))?;
             let found = plan.position;
             if found.txid == txid && checksum.is_none_or(|sum| sum == found.checksum) {
@@ -86,7 +86,7 @@ impl Plan {
             }
             nearest = nearest.max(Some(found));
         }
-        let oldest_txid = lines.first().map_or(0, |oldest| oldest.first.0);
+        let oldest_txid = lines.first().map_or(0, |oldest| oldest.first_txid.0);
         let nearest = nearest.map_or_else(|| format!("{oldest_txid:016x}"), |at| at.to_string());
         Err(BackupError::NoPosition { name: database.clone(), nearest })
     }

@@ -58,7 +58,7 @@ impl Plan {
         let candidate =
             Candidate { target, catalog, search: &search, is_needed, positions, time_ms };
         match candidate.check_freshness(at_ms)? {
-            Freshness::Older(why) => Err(BackupError::Older { time_ms, why }),
+            Freshness::Older(why) => Err(BackupError::OnlyOlderState { time_ms, why }),
             Freshness::Current | Freshness::Unlinked => Ok(plan),
         }
     }

@@ -24,7 +24,7 @@ impl Address {
         let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (bucket, directory) = path.split_once('/').unwrap_or((path, ""));
         if bucket.is_empty() {
-            return Err(BackupError::Url { url: url.to_owned() });
+            return Err(BackupError::InvalidUrl { url: url.to_owned() });
         }
         let mut endpoint = None;
         let mut region = "us-east-1";

@@ -31,7 +31,8 @@ impl Directory {
     /// The URL is not `file://` with an absolute path.
     pub fn from_url(url: &str) -> Result<Self, BackupError> {
         let path = url.strip_prefix("file://").filter(|path| path.starts_with('/'));
-        path.map(|path| Self(path.into())).ok_or_else(|| BackupError::Url { url: url.to_owned() })
+        path.map(|path| Self(path.into()))
+            .ok_or_else(|| BackupError::InvalidUrl { url: url.to_owned() })
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {

@@ -163,7 +163,7 @@ impl Target {
             }
             _ => return Ok(()),
         };
-        Err(BackupError::Key { place: self.url_of(""), why })
+        Err(BackupError::WrongKey { place: self.url_of(""), why })
     }
 
     /// Reads a range of a file without decrypting it.

@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 
 use super::storage::Memory;
 use crate::{
-    BackupClaim, BackupClaims, BackupError, BlockList, ChangeTracker, Cluster, Committed,
-    DatabaseVersion, Pause, ReadTransaction, agreed_offset_ms,
+    BackupClaim, BackupClaims, BackupError, BlockList, ChangeTracker, Cluster, CommittedVersions,
+    DatabaseVersion, PauseGuard, ReadTransaction, agreed_offset_ms,
 };
 use litefs_py_base::{Checksum, DatabaseName, Incarnation, Position, Txid};
 use litefs_py_blocks::{Block, Content};
@@ -57,7 +57,7 @@ pub struct View {
     pub claims: BackupClaims,
     pub is_replaced: bool,
     /// What the cluster had when this leader was elected, unless it was started from copied disks.
-    pub at_election: Option<Committed>,
+    pub at_election: Option<CommittedVersions>,
     /// The blocks of each state that the tree has had, by its checksum.
     pub blocks_by_tree: BTreeMap<Checksum, Vec<Block>>,
     /// How wrong this leader's clock is, and those of the two other nodes.
@@ -119,7 +119,7 @@ impl Cluster for Node {
         false
     }
 
-    fn pause(&self) -> Pause {
+    fn pause(&self) -> PauseGuard {
         Arc::new(())
     }
 
@@ -127,18 +127,18 @@ impl Cluster for Node {
         self.view.lock().index
     }
 
-    fn committed(&self) -> Committed {
+    fn committed(&self) -> CommittedVersions {
         let view = self.view.lock();
         let databases =
             view.databases.iter().map(|(name, database)| (name.clone(), database.version));
-        Committed {
+        CommittedVersions {
             index: view.index,
             databases: databases.collect(),
             tree_is_behind_log: view.lacks_records,
         }
     }
 
-    fn inherited_from(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>> {
+    fn versions_at_election(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>> {
         let at_election = self.view.lock().at_election.clone()?;
         (term < at_election.index).then_some(at_election.databases)
     }

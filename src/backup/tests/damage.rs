@@ -149,7 +149,7 @@ fn each_object_is_damaged_removed_and_truncated_in_turn() {
             for (at_ms, positions) in &history {
                 let case = format!("{path} {harm}, at {at_ms:?}");
                 let is_refusal = |error: &BackupError| {
-                    error.is_damage() || matches!(error, BackupError::Older { .. })
+                    error.is_damage() || matches!(error, BackupError::OnlyOlderState { .. })
                 };
                 let (target, catalog) = &backup;
                 let alone = Plan::at_time(target, catalog, &name("a"), *at_ms).and_then(|plan| {
@@ -194,7 +194,7 @@ fn two_rounds() -> (Arc<World>, Leader) {
 fn older(world: &World, at_ms: i64) -> Option<(i64, Shortfall)> {
     let (target, catalog) = world.backup();
     let of = |error| match error {
-        BackupError::Older { time_ms, why } => (time_ms, why),
+        BackupError::OnlyOlderState { time_ms, why } => (time_ms, why),
         error => panic!("{error}"),
     };
     let joint = JointPlan::new(&target, &catalog, Some(at_ms), &|_| true).err().map(of);

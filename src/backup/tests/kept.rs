@@ -183,7 +183,7 @@ fn each_kept_state_is_restored_with_its_files_after_all_merges() {
     let between_ms = parse_utc("2026-12-15");
     let joint = JointPlan::new(&target, &catalog, between_ms, &|_| true).err();
     for error in [joint, Plan::at_time(&target, &catalog, &name("a"), between_ms).err()] {
-        let Some(BackupError::Older { time_ms, why: Shortfall::Expired }) = error else {
+        let Some(BackupError::OnlyOlderState { time_ms, why: Shortfall::Expired }) = error else {
             panic!("{error:?}")
         };
         let first = parse_utc("2026-12-01").unwrap();

@@ -24,7 +24,7 @@
 
 use super::job::UploadContext;
 use super::predecessor::{Predecessor, close_open_lines};
-use crate::cluster::{Committed, SKEW_MAX_MS};
+use crate::cluster::{CommittedVersions, SKEW_MAX_MS};
 use crate::error::BackupError;
 use crate::layout::{Catalog, DrillCursor, LineInfo};
 use litefs_py_base::date::utc;
@@ -210,7 +210,7 @@ fn check_no_fork(
     context: &UploadContext,
     catalog: &Catalog,
     known_tokens: &BackupClaims,
-    committed: &Committed,
+    committed: &CommittedVersions,
 ) -> Result<(), BackupError> {
     let token = catalog.summary.claim;
     if known_tokens.is_forked(token) || is_ahead(catalog, committed) {
@@ -222,7 +222,7 @@ fn check_no_fork(
 }
 
 /// Whether the backup has something that this cluster has not committed.
-fn is_ahead(catalog: &Catalog, committed: &Committed) -> bool {
+fn is_ahead(catalog: &Catalog, committed: &CommittedVersions) -> bool {
     let is_line_ahead = |(name, line): (_, &LineInfo)| {
         committed.databases.get(name).is_some_and(|in_cluster| {
             // Positions can be compared only within one incarnation, which lasts until the database is deleted.

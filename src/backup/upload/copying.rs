@@ -121,14 +121,14 @@ impl Copying {
                 Some(position) => {
                     let written = write_copy(context, catalog, name, position, last.as_ref());
                     let content = self.content_unless_damaged(name, written)?;
-                    Some(KeptCopy { from_ms: time_ms, until_ms: None, position, content })
+                    Some(KeptCopy { from_ms: time_ms, superseded_at_ms: None, position, content })
                 }
                 None => None,
             };
             // The copy before serves no state from this time on.
             let chain = self.chain_mut(catalog, name);
             if let Some(last) = chain.last_mut() {
-                last.until_ms.get_or_insert(time_ms);
+                last.superseded_at_ms.get_or_insert(time_ms);
             }
             chain.extend(new_copy);
         }
@@ -157,7 +157,7 @@ impl Copying {
 /// `position`.
 fn is_up_to_date(last: Option<&KeptCopy>, position: Option<Position>, time_ms: i64) -> bool {
     // The last copy has an end time if the database has been deleted since.
-    let Some(current) = last.filter(|last| last.until_ms.is_none()) else {
+    let Some(current) = last.filter(|last| last.superseded_at_ms.is_none()) else {
         return position.is_none();
     };
     // A damaged copy is replaced for each new state. But if an earlier run of the job has made it for this same state,
@@ -197,8 +197,8 @@ fn write_copy(
     // The copy's files get the same unique name, with different extensions. A later merge replaces only that of the pages.
     let stem = unique_name(time_ms);
     let content = CopyContent {
-        file: stem.clone(),
-        id: stem,
+        pages_stem: stem.clone(),
+        sums_stem: stem,
         is_full_copy: last_sums.is_none(),
         page_size,
         pages,
@@ -287,7 +287,7 @@ fn drop_copy(
             Ok(content) => *newer = content,
             Err(error) => {
                 if error.is_damage() {
-                    let file = newer.file.clone();
+                    let file = newer.pages_stem.clone();
                     mark_damaged(chain, &file);
                 }
                 return Err(error);
@@ -308,7 +308,7 @@ fn merge(
     let target = &context.target;
     let time_ms = context.cluster.now_ms();
     let content = CopyContent {
-        file: unique_name(time_ms),
+        pages_stem: unique_name(time_ms),
         is_full_copy: older.is_full_copy,
         ..newer.clone()
     };

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use super::blocks::remove_unneeded;
 use super::copying::{Copying, sweep};
 use super::line::{ExtendOutcome, LineWriter};
-use crate::cluster::{Cluster, DatabaseVersion, Pause};
+use crate::cluster::{Cluster, DatabaseVersion, PauseGuard};
 use crate::error::BackupError;
 use crate::layout::{LineInfo, began_ms_of, remove_moments};
 use crate::storage::Target;
@@ -67,7 +67,7 @@ pub struct Upload {
     pub block_retry: Option<u64>,
     /// Holds back the cluster's commits, so that all uploads read their databases as of one log entry. It is dropped as
     /// soon as the read transaction has begun.
-    pub pause: Option<Pause>,
+    pub pause: Option<PauseGuard>,
     /// A result: the catalog's entry for the line that the job has begun, if any.
     pub new_line: Option<LineInfo>,
 }

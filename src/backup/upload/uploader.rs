@@ -121,8 +121,10 @@ impl Uploader {
 
     /// Gives the next restore point that has all databases a name, or forgets a name. Dropping the returned receiver
     /// cancels the request.
-    // RENAME keep_or_forget -> name_or_forget_restore_point
-    pub fn keep_or_forget(&self, naming: Naming) -> oneshot::Receiver<Result<(), BackupError>> {
+    pub fn name_or_forget_restore_point(
+        &self,
+        naming: Naming,
+    ) -> oneshot::Receiver<Result<(), BackupError>> {
         let (answer, answered) = oneshot::channel();
         self.send(Event::Naming(naming, answer));
         answered

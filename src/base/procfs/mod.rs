@@ -21,7 +21,8 @@ pub use descriptors::{Descriptor, Flock};
 pub use mounts::{MOUNT_TABLE, Mount, mounts, parse_mounts};
 pub use procfs::boot_time_secs;
 pub use signals::{
-    Interruption, has_signal, ignores_hangup, interruption_of, is_process_ending, may_have_signal,
+    Interruption, has_unblocked_signal, ignores_hangup, interruption_of, is_process_ending,
+    may_have_signal,
 };
 pub use status::{Stat, groups_of, process_and_parent, status_of};
 

@@ -35,8 +35,7 @@ pub enum Interruption {
 }
 
 /// Whether the process has a pending signal that it does not block.
-// RENAME has_signal -> has_unblocked_signal
-pub fn has_signal(pid: u32) -> bool {
+pub fn has_unblocked_signal(pid: u32) -> bool {
     status_of(pid).is_some_and(|status| unblocked_signals(&status) != 0)
 }
 
@@ -132,7 +131,11 @@ mod tests {
         assert!(!ends(Signal::TERM, |it| it.sigcgt = it.shdpnd));
         assert!(!ends(Signal::STOP, |_| {}) && !ends(Signal::CHILD, |_| {}));
         for id in [0, std::process::id()] {
-            assert!(interruption_of(id).is_none() && !is_process_ending(id) && !has_signal(id));
+            assert!(
+                interruption_of(id).is_none()
+                    && !is_process_ending(id)
+                    && !has_unblocked_signal(id)
+            );
         }
     }
 

@@ -23,8 +23,8 @@ pub use guard_protocol::{
 };
 pub use log::{ApplicationLog, LogLine, LogRequest};
 pub use options::{
-    APPLICATIONS_MAX, ApplicationOptions, OptionFault, TEXT_BYTES_MAX, check_guard, check_name,
-    is_valid_name, is_within,
+    APPLICATIONS_MAX, ApplicationOptions, OptionFault, TEXT_BYTES_MAX, check_name,
+    check_registration, is_valid_name, is_within,
 };
 pub use status::{ApplicationState, ApplicationStatus, InstanceStatus};
 pub use write_behind::{SettleRequest, Settled};

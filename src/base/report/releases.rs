@@ -149,8 +149,7 @@ pub struct ReleaseHistory {
 }
 
 impl ReleaseHistory {
-    // RENAME numbered -> release_by_number
-    pub fn numbered(&self, number: u64) -> Option<&Release> {
+    pub fn release_by_number(&self, number: u64) -> Option<&Release> {
         self.releases.iter().find(|release| release.number == number)
     }
 

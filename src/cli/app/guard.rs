@@ -150,7 +150,7 @@ pub fn run(GuardArgs { name, target }: &GuardArgs) -> Result<(), Failure> {
                 },
                 Err(failure) => job.record(&Err::<(), _>(failure.message)),
             };
-            if process.sleep_unless_stopped(pause).await {
+            if process.is_stopped_within(pause).await {
                 return Ok(());
             }
         }

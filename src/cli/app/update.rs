@@ -37,7 +37,7 @@ pub fn run(args: &Args) -> Result<(), Failure> {
         pull: *pull,
         unset: unset.clone(),
         force: *force,
-        as_started: *as_started,
+        adopts_started_containers: *as_started,
     };
     loop {
         let error = match Update::plan(&cluster, &request) {

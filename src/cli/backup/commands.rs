@@ -196,7 +196,7 @@ fn drill_target(source: &Source, url: &str, scratch: &Path) -> (DrillFindings, S
             options,
         )
     });
-    let (intact, total) = (findings.proven, catalog.live().count());
+    let (intact, total) = (findings.intact_count, catalog.live().count());
     (findings, format!("{intact} of {total} databases were restored and are intact"))
 }
 
@@ -206,7 +206,7 @@ fn worst_findings(targets: &[TargetDrillReport]) -> DrillFindings {
     DrillFindings {
         // The command has asked for all databases, and not for a sample.
         covers_all_databases: true,
-        proven: each().map(|findings| findings.proven).min().unwrap_or_default(),
+        intact_count: each().map(|findings| findings.intact_count).min().unwrap_or_default(),
         failure: each().find_map(|findings| findings.failure.clone()),
         damaged: each().flat_map(|findings| findings.damaged.clone()).collect(),
         ..DrillFindings::default()

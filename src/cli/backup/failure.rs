@@ -65,7 +65,7 @@ impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
         use BackupError as E;
         let exit = match error {
-            E::Url { .. } | E::BucketUrl { .. } => Exit::Usage,
+            E::InvalidUrl { .. } | E::BucketUrl { .. } => Exit::Usage,
             E::NoDirectory { .. }
             | E::NoCatalog { .. }
             | E::NoBackup(_)
@@ -80,7 +80,7 @@ impl From<BackupError> for Failure {
             | E::CredentialsFile { .. }
             | E::NoCredentials { .. }
             | E::KeyFile { .. }
-            | E::Key { .. }
+            | E::WrongKey { .. }
             | E::NoAtomicCreate { .. }
             | E::ClocksApart
             | E::ClockBehind { .. } => Exit::Config,
@@ -89,7 +89,7 @@ impl From<BackupError> for Failure {
             | E::Gap { .. }
             | E::Damaged { .. }
             | E::NoMoment(_)
-            | E::Older { .. }
+            | E::OnlyOlderState { .. }
             | E::CorruptPage { .. } => Exit::Data,
             E::NameTaken(_) => Exit::CannotCreate,
             E::Io { .. } | E::NoRoom { .. } | E::Store(_) => Exit::Io,

@@ -85,9 +85,9 @@ fn read_contents_or_older(
     root: &Path,
     at_ms: Option<i64>,
 ) -> Result<(Contents, Option<String>), Failure> {
-    let read = |at_ms| Contents::read(source, workspace, root, at_ms);
+    let read = |at_ms| Contents::for_time(source, workspace, root, at_ms);
     match read(at_ms) {
-        Err(RestoreError::Backup(BackupError::Older { time_ms, why })) => {
+        Err(RestoreError::Backup(BackupError::OnlyOlderState { time_ms, why })) => {
             eprint_line(&format!("warning: this is an older state than was asked for: {why}"));
             Ok((read(Some(time_ms))?, Some(why.to_string())))
         }
@@ -186,7 +186,7 @@ fn list_contents(
         }
     });
     if as_json {
-        let cluster_state = &contents.joint;
+        let cluster_state = &contents.joint_plan;
         let (time_ms, index) = (cluster_state.time_ms, cluster_state.index);
         return print(&json(&BackupContents {
             time_ms,

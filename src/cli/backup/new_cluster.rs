@@ -19,7 +19,7 @@ use litefs_py_backup::{BackupClaims, BackupError, Catalog, Target};
 use litefs_py_base::durable;
 use litefs_py_blocks::BlockStore;
 use litefs_py_config::{BackupTarget, Config, EngineKind};
-use litefs_py_node::{BLOCKS, DataDirectory, FirstDatabase, found_with};
+use litefs_py_node::{BLOCKS, DataDirectory, FirstDatabase, found_cluster_with};
 use litefs_py_restore::{BackupDownload, as_of};
 
 /// The options of `litefs-py init` that choose a backup to start from.
@@ -104,7 +104,7 @@ impl RestoreArgs {
             .map(|text| resolve_at(text, &source, OutputFormat::Text))
             .transpose()?;
         let mut restore = BackupDownload::plan(&source, at_ms, config.data_dir.join("restoring"))?;
-        print(&format!("The cluster begins {}\n", as_of(&restore.joint)))?;
+        print(&format!("The cluster begins {}\n", as_of(&restore.joint_plan)))?;
 
         DataDirectory::make(&config.data_dir)
             .map_err(|error| file_failure("make", &config.data_dir, &error))?;
@@ -113,7 +113,7 @@ impl RestoreArgs {
 
         // Print what was downloaded, and list it for `install`.
         let mut databases = Vec::new();
-        for (name, plan) in &restore.joint.plans {
+        for (name, plan) in &restore.joint_plan.plans {
             print(&format!(
                 "{name} as of {}, at {}: {}\n",
                 utc(plan.time_ms),
@@ -151,7 +151,7 @@ impl Downloaded {
             moved.map_err(|error| file_failure("make", &blocks, &error))?;
         }
         // This founds the cluster: it fills the data directory with the databases and a new Raft log.
-        found_with(config, &self.databases, self.claims)
+        found_cluster_with(config, &self.databases, self.claims)
             .map_err(|error| Failure::new(Exit::Io, error.to_string()))?;
         std::fs::remove_dir_all(&self.directory)
             .map_err(|error| file_failure("remove", &self.directory, &error))?;

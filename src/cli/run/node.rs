@@ -75,7 +75,7 @@ impl Node for ApiNode {
         Box::pin(self.send(GetApplication { name: self.name.clone(), after: Some(after) }))
     }
 
-    fn other<'a>(
+    fn application_status<'a>(
         &'a self,
         name: &'a str,
     ) -> BoxedFuture<'a, Result<Option<ApplicationStatus>, ApplicationError>> {

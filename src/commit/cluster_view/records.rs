@@ -16,7 +16,7 @@ use litefs_py_logic::pending::UncommittedRecords;
 impl ClusterView<'_> {
     /// A counter that rises after each change of the records that readers see on top of the tree.
     pub fn records_generation(self) -> u64 {
-        self.shared.batches.generation()
+        self.shared.committed_batches.generation()
     }
 
     /// The batches that a reader has to put on top of the tree as of the transaction `tree_txid`. The reader already has
@@ -29,13 +29,13 @@ impl ClusterView<'_> {
         tree_txid: Txid,
         after_index: u64,
     ) -> Option<Vec<Arc<LoggedBatch>>> {
-        self.shared.batches.lock().on_top_of(tree_txid.0, after_index)
+        self.shared.committed_batches.lock().on_top_of(tree_txid.0, after_index)
     }
 
     /// Drops the batches from memory that are folded as of `tree_txid`, and returns those that the cluster still keeps.
     /// This node's readers must already see that transaction.
     pub fn prune_and_list_batches(self, tree_txid: Txid) -> Vec<Arc<LoggedBatch>> {
-        let mut batches = self.shared.batches.lock();
+        let mut batches = self.shared.committed_batches.lock();
         batches.drop_folded(tree_txid.0);
         batches.in_state()
     }
@@ -43,7 +43,7 @@ impl ClusterView<'_> {
     /// The number of this node's last record in a directory that the log has in a batch, or 0 if there is none.
     pub fn last_logged_record_number(self, directory: &str) -> i64 {
         self.shared
-            .batches
+            .committed_batches
             .lock()
             .last_record(self.own_id(), directory)
             .map_or(0, |last| last.number)

@@ -30,7 +30,7 @@ impl<'a> ClusterView<'a> {
     /// Calls `store_record`, which stores the record of a change of files. With write-behind, later output waits for the
     /// record, and `store_record` is told whether it follows a pending commit, which it must not overtake.
     pub fn add_record<T>(self, epoch: u64, store_record: impl FnOnce(bool) -> T) -> T {
-        match self.shared.pending.counted_queue(epoch) {
+        match self.shared.pending.queue_with_write_behind(epoch) {
             Some(queue) => queue.add_record(store_record),
             None => store_record(false),
         }
@@ -46,7 +46,7 @@ impl<'a> ClusterView<'a> {
     /// write-behind. Call it with the lock of the file's draft.
     pub fn add_draft_write(self, path: &[u8]) {
         if let Some(epoch) = self.sole_writer_epoch(path)
-            && let Some(queue) = self.shared.pending.counted_queue(epoch)
+            && let Some(queue) = self.shared.pending.queue_with_write_behind(epoch)
         {
             queue.add_draft_write();
         }

@@ -384,8 +384,7 @@ impl Arbiter {
     }
 
     /// Whether this node is past asking who holds which lock. Only a new leader does that, so this is true on a follower.
-    // RENAME is_open -> is_done_collecting_locks
-    pub fn is_open(&self) -> bool {
+    pub fn is_done_collecting_locks(&self) -> bool {
         self.leading.lock().as_ref().is_none_or(|leading| leading.table.may_grant())
     }
 

@@ -48,8 +48,7 @@ impl StagedPayload {
     }
 
     /// Postpones the removal of this node's file. A staged file that no log entry names is removed after a while.
-    // RENAME keep -> postpone_removal
-    pub fn keep(self, group: &SharedGroup) {
+    pub fn postpone_removal(self, group: &SharedGroup) {
         group.keep_staged(self.sha256, self.len);
     }
 
@@ -107,7 +106,7 @@ impl StagedPayload {
     /// Makes one call that starts the node's fetch, or waits a while for the running one.
     async fn poll_fetch(self, group: &SharedGroup, node: NodeId) -> Result<Progress, GroupError> {
         // A large file takes long to send, and must not be removed here meanwhile.
-        self.keep(group);
+        self.postpone_removal(group);
         StageCall::call(&**group, node, &(self.sha256, self.len), CALL_TIMEOUT).await
     }
 

@@ -42,7 +42,7 @@ impl<'a> Applier<'a> {
             return self.write(queued, reader, ignore_progress);
         };
         // A staged transaction takes long. As a job, its progress shows in the status, and a stop can cancel it.
-        let job = self.storage.shared().work.begin(self.storage.name());
+        let job = self.storage.shared().long_work.begin(self.storage.name());
         let reader = Arc::clone(&job).reading(WorkStage::Unpacking, reader, len);
         self.write(queued, reader, &|done, bytes| job.report(WorkStage::Writing, done, bytes))
     }
@@ -74,12 +74,12 @@ impl<'a> Applier<'a> {
             // The transaction may have changed the journal mode in the first page.
             self.storage.refresh_journal_mode()?;
         }
-        let found = self.storage.store().head();
-        if found != queued.new {
+        let found = self.storage.store().committed_position();
+        if found != queued.position_after {
             return Err(StoreError::Diverged {
                 name: self.storage.name().clone(),
                 what: "what an entry of the log leads to",
-                expected: queued.new,
+                expected: queued.position_after,
                 found,
             });
         }
@@ -91,7 +91,7 @@ impl<'a> Applier<'a> {
     /// If the files of a database that is not served yet are damaged, it is marked as *lost*, and is later fetched from
     /// another node. Any other failure stops the process, because a committed entry can be neither skipped nor refused.
     pub fn handle_failure(self, queued: &Queued, error: &StoreError) {
-        let was_cancelled = self.storage.shared().work.was_cancelled(self.storage.name());
+        let was_cancelled = self.storage.shared().long_work.was_cancelled(self.storage.name());
         if was_cancelled {
             // A stop of the node has cancelled the job. The applier keeps its locks, so nobody sees a part of the
             // transaction, and no later one is applied.
@@ -165,7 +165,7 @@ mod tests {
         let queued = Queued {
             entry: EntryId { term: 1, index: 1 },
             incarnation: Incarnation(1),
-            new: Position::EMPTY,
+            position_after: Position::EMPTY,
             page_size: commit.page_size,
             payload: commit.payload,
             since: Duration::ZERO,

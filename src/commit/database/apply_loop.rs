@@ -32,7 +32,7 @@ use litefs_py_logic::gate::{Event, Queued};
 impl Database {
     /// Starts to apply the queue on another thread, if it is not empty.
     pub(crate) fn apply_in_background(self: &Arc<Self>) {
-        if self.state.behind() > 0 {
+        if self.state.queued_entries() > 0 {
             let database = Arc::clone(self);
             self.shared.runtime.spawn_blocking(move || database.apply_queued());
         }

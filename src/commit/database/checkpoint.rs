@@ -149,12 +149,13 @@ impl Database {
     fn restart_busy_wal(&self) -> Result<(), StoreError> {
         let store = self.storage.store();
         let due_frames = self.storage.shared().settings.current().checkpoint_frames;
-        let (frames, backfilled) = store.wal().backfill()?;
+        let (frames, backfilled) = store.wal().frames_and_backfilled()?;
         // The pause delays writers, so it is made only for a WAL of twice the usual length.
         let is_long = frames / 2 >= due_frames;
         // A checkpoint has just run. If it left this much behind, a reader keeps the WAL, and a pause cannot help.
         let is_kept_by_reader = || frames - backfilled >= due_frames;
-        let do_writers_queue = || store.wal().writer().is_some_and(|writer| writer.has_waiters);
+        let do_writers_queue =
+            || store.wal().writer_flags().is_some_and(|writer| writer.has_waiters);
         if !is_long || is_kept_by_reader() || !do_writers_queue() {
             return Ok(());
         }

@@ -43,7 +43,9 @@ impl Checkpointer {
             return false;
         }
         // `backfilled` is how many of the WAL's `frames` are in the database file already.
-        let Ok((frames, backfilled)) = storage.store().wal().backfill() else { return false };
+        let Ok((frames, backfilled)) = storage.store().wal().frames_and_backfilled() else {
+            return false;
+        };
         let at_last_checkpoint = self.frames_at_last_checkpoint.load(Ordering::Acquire);
         let was_wal_restarted = frames < at_last_checkpoint;
         let old_frames =
@@ -57,7 +59,7 @@ impl Checkpointer {
     pub fn is_futile(&self, storage: &Storage) -> bool {
         let due_frames = storage.shared().settings.current().checkpoint_frames;
         let at_last_checkpoint = self.frames_at_last_checkpoint.load(Ordering::Acquire);
-        storage.store().wal().backfill().is_ok_and(|(frames, _)| {
+        storage.store().wal().frames_and_backfilled().is_ok_and(|(frames, _)| {
             let small_growth = due_frames / 4;
             frames >= due_frames
                 && (at_last_checkpoint..at_last_checkpoint + small_growth).contains(&frames)

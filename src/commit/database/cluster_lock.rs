@@ -61,7 +61,7 @@ impl Database {
             let answer =
                 LeaderCalls::new(&database.shared, &database.name).ask_lock_holder(leader).await;
             let holder = answer.map(|(node, program)| LockHolder::from_program(node, program));
-            database.state.lock().holders.set_remote(holder);
+            database.state.lock().holder_tracker.set_remote(holder);
         });
     }
 }

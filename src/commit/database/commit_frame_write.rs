@@ -25,9 +25,7 @@ impl CommitFrameWrite<'_> {
     pub fn changes_only_counters_of_first_page(self, store: &store::Database) -> bool {
         self.new_first_page_passes(store, |new_page| {
             store.committed_pages().is_ok_and(|mut committed| {
-                committed
-                    .read(1)
-                    .is_ok_and(|old_page| group::changes_only_counters(old_page, new_page))
+                committed.read(1).is_ok_and(|old_page| group::may_join_group(old_page, new_page))
             })
         })
     }
@@ -40,7 +38,7 @@ impl CommitFrameWrite<'_> {
     ) -> bool {
         let Self { transaction, offset, data } = self;
         // `latest` has each written page with its last frame, sorted by page number.
-        let Some(&(1, frame)) = transaction.latest.first() else { return true };
+        let Some(&(1, frame)) = transaction.latest_frames.first() else { return true };
         let mut page = Vec::new();
         let source = PageSource::WalAndWithheldWrite { transaction, offset, data };
         let reader = PageReader { store, source, page_size: transaction.page_size };

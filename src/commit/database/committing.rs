@@ -168,7 +168,7 @@ impl Database {
         deferred: &mut Deferred,
     ) {
         deferred.fail_withheld(withheld, errno);
-        self.finish_failed_commit(state, gate::Event::Refused, deferred);
+        self.finish_failed_commit(state, gate::Event::CommitRefused, deferred);
     }
 
     /// Performs the withheld operation of a transaction that changes nothing, and so need not go to the log.
@@ -211,7 +211,7 @@ impl Database {
 /// Whether the transaction is too large for a log entry, and so is encoded into a file of its own.
 fn is_large(withheld: &Withheld, settings: &Settings, page_size: u32) -> bool {
     let written_pages = match withheld {
-        Withheld::WalWrite { transaction, .. } => transaction.latest.len() as u64,
+        Withheld::WalWrite { transaction, .. } => transaction.latest_frames.len() as u64,
         Withheld::Journal { changes, .. } => changes.dirty.len() as u64,
     };
     // The page size of an empty database is 0, and 512 is the smallest that SQLite has.

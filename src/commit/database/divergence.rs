@@ -23,8 +23,7 @@ use litefs_py_logic::gate::LifeStage;
 impl Database {
     /// Compares the files with `log_state`, and records and returns whether they have diverged. Programs then get errors
     /// until the files are replaced. All entries behind `log_state` must have been handed to the databases.
-    // RENAME compare_with_log -> update_divergence
-    pub(crate) fn compare_with_log(self: &Arc<Self>, log_state: &cluster::State) -> bool {
+    pub(crate) fn update_divergence(self: &Arc<Self>, log_state: &cluster::State) -> bool {
         let contradicts_log = self.local_copy().contradicts(log_state);
         if !contradicts_log && self.state.lock().diverged_head.is_none() {
             return false;
@@ -35,7 +34,7 @@ impl Database {
             let was_diverged = || state.is_diverged(&self.storage);
             let is_diverged = contradicts_log || (lags && was_diverged());
             // The position is stored instead of a flag, so the divergence ends by itself when the files are replaced.
-            state.diverged_head = is_diverged.then(|| self.store.head());
+            state.diverged_head = is_diverged.then(|| self.store.committed_position());
             if is_diverged {
                 // A reader that keeps its lock between transactions would never ask again, and so never be refused.
                 self.recall_all_read_locks(state, deferred);
@@ -49,7 +48,8 @@ impl LocalCopy<'_> {
     /// Whether the files differ from what `log_state` says of them, although no lag explains that.
     pub(crate) fn contradicts(self, log_state: &cluster::State) -> bool {
         let state = self.state.lock();
-        let (files_entry, files_position) = self.storage.store().history().applied_and_head();
+        let (files_entry, files_position) =
+            self.storage.store().history().head_entry_and_position();
         // Only a served database that is not being changed can be compared.
         let is_settled = state.gate.stage == LifeStage::Serving && !state.gate.is_applying();
         // An empty database, or one that `litefs-py convert` has made, has no entry yet.
@@ -118,12 +118,12 @@ mod tests {
             |kind| answer(|reply| database.set_lock(JournalWriter::request(kind, 0, 0), reply));
         let mut connection = OwnConnection::open().unwrap();
 
-        assert!(database.compare_with_log(&fork.state()));
+        assert!(database.update_divergence(&fork.state()));
         assert_eq!([open(), lock(LockKind::Shared)], [Err(Errno(libc::EIO)); 2]);
         assert_eq!(lock(LockKind::Unlock), Ok(()));
         assert!(node.databases.own_databases().begin(&database.name, &mut connection).is_err());
 
-        assert!(!database.compare_with_log(&node.state()));
+        assert!(!database.update_divergence(&node.state()));
         assert_eq!(open(), Ok(()));
     }
 }

@@ -44,7 +44,7 @@ pub fn begin_after_commit(
         // A new tracker would read the WAL's end from the wal-index, which the application may not have updated yet.
         // So the tracker continues from the previous transaction's end.
         Some(WriteTracker::Wal(capture)) if mode == JournalMode::Wal => {
-            WriteTracker::Wal(capture.next())
+            WriteTracker::Wal(capture.for_next_transaction())
         }
         _ => WriteTracker::begin(storage, file)?,
     };
@@ -147,7 +147,7 @@ fn replace_transaction(storage: &Storage, state: &mut State, tracker: WriteTrack
         .map(|previous| previous.stage)
         .filter(CommitStage::was_proposed_before_restart)
         .unwrap_or_default();
-    let next = OpenTransaction::new(storage.store().head(), tracker);
+    let next = OpenTransaction::new(storage.store().committed_position(), tracker);
     state.transaction =
         Some(OpenTransaction { write_owner, has_private_index, reuses_lock: true, stage, ..next });
     // Without this, a restarted daemon would mistake the new transaction for the committed one.

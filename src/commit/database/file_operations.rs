@@ -149,7 +149,7 @@ impl DatabaseFiles for Database {
         let Some(this) = self.weak_self.upgrade() else { return };
         this.end_lock_caches(|cache| (cache.handle, cache.owner) == (handle.0, owner.0));
         let mut state = self.state.lock();
-        let mut has_locked = state.gate.locks().has_any(file, owner);
+        let mut has_locked = state.gate.locks().holds_any_lock(file, owner);
         has_locked |= state.handles.remove_locker(handle, owner);
         drop(state);
         if has_locked {
@@ -317,13 +317,13 @@ impl DatabaseFiles for Database {
 
     /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
     fn is_used_by_sqlite(&self) -> bool {
-        self.state.lock().handles.is_used()
+        self.state.lock().handles.is_used_by_sqlite()
     }
     fn database_use(&self) -> DatabaseUse {
         let state = self.state.lock();
         if state.gate.locks().application_locks_on_database().next().is_some() {
             DatabaseUse::Locked
-        } else if state.handles.is_used() {
+        } else if state.handles.is_used_by_sqlite() {
             DatabaseUse::Idle
         } else {
             DatabaseUse::Unused
@@ -444,7 +444,7 @@ impl DatabaseFiles for Database {
     fn set_kernel_cache(&self, cache: Arc<dyn KernelCache>) {
         self.storage.set_kernel_cache(Arc::clone(&cache));
         // The store needs that too, and a way to take SQLite's locks for the daemon's own connections.
-        self.store.ports().connect(self.daemon_locks(), cache);
+        self.store.services().connect(self.daemon_locks(), cache);
     }
 }
 

@@ -139,7 +139,7 @@ fn sync_commit_index_and_write(
     let entry = database.store.applied();
     database.shared.runtime.spawn_blocking(move || {
         // The store calls the commit index its "committed mark".
-        match this.store.ports().sync_committed_mark() {
+        match this.store.services().sync_committed_mark() {
             Ok(()) => {
                 // This records the sync, so that the repeated write goes through.
                 this.state.lock().entry_at_commit_index_sync = Some(entry);

@@ -49,7 +49,7 @@ fn keep_wal_in_header(store: &store::Database) -> Result<JournalMode, StoreError
     if !was_overwritten {
         return Ok(JournalMode::Wal);
     }
-    let had_left_wal_mode = store.journal_choice().is_wal_left();
+    let had_left_wal_mode = store.journal_choice().has_left_wal_mode();
     if !had_left_wal_mode {
         // This transaction leaves WAL mode. That may have been its only change, and a transaction without a change would
         // not be committed.

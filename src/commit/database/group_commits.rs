@@ -107,7 +107,8 @@ impl Database {
     fn is_eligible_for_group(&self, state: &State, write: CommitFrameWrite<'_>) -> bool {
         let transaction = write.transaction;
         // The native library sets these flags in the wal-index, for the connection that holds the write lock.
-        let Some(writer) = self.store.wal().writer().filter(|writer| writer.awaits_verdict) else {
+        let Some(writer) = self.store.wal().writer_flags().filter(|writer| writer.awaits_verdict)
+        else {
             return false;
         };
         let tail = self.store.history().tail();

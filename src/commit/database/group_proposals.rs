@@ -81,10 +81,10 @@ impl Database {
         base_frame: u32,
         tip: WalTip,
     ) -> Option<(Preview, impl FnOnce(TransactionId) -> Commit + use<>)> {
-        let frames = self.store.tail().latest_frames(base_frame, tip);
+        let frames = self.store.pending_frames().latest_frames(base_frame, tip);
         // `errno` is called only because it logs the error.
         let frames = frames.inspect_err(|error| _ = self.storage.error_log().errno(error)).ok()?;
-        let (source, base) = (PageSource::Tail(&frames), self.store.head());
+        let (source, base) = (PageSource::Tail(&frames), self.store.committed_position());
         let builder =
             LtxBuilder { storage: &self.storage, source, base, keeps_modification_time: false };
         let BuiltTransaction { new, page_size, page_count: pages, payload, preview, .. } =
@@ -176,7 +176,7 @@ impl Database {
                     WithdrawnProposal::Accepted { index, last_frame }
                 }
                 propose::Event::TimedOut => WithdrawnProposal::Indeterminate,
-                _ => WithdrawnProposal::Refused,
+                _ => WithdrawnProposal::NotCommitted,
             });
         }
     }

@@ -94,7 +94,7 @@ impl Database {
     /// Collects what is needed to say whether a frame is undecided, committed or withdrawn.
     fn group_progress(&self, state: &State) -> Result<GroupProgress, Errno> {
         let undecided = self.group_tail().filter(|tail| tail.stage != TailStage::Refused);
-        let withdrawn = self.store.tail().withdrawn_group();
+        let withdrawn = self.store.pending_frames().withdrawn_group();
         // Nothing is undone or applied in a deleted database, so no request may wait for either.
         let is_deleted = state.gate.stage == LifeStage::Deleted;
         Ok(GroupProgress {
@@ -164,7 +164,7 @@ impl Database {
             offset == frame_offset(page_size, frame) + FRAME_HEADER_SIZE as u64 && len <= page_size;
         match progress.withdrawn {
             Some(withdrawn) if is_page => {
-                let page = self.store.tail().page_before(withdrawn.base_frame, frame);
+                let page = self.store.pending_frames().page_before(withdrawn.base_frame, frame);
                 let mut page = page.map_err(|error| self.storage.error_log().errno(&error))?;
                 page.truncate(len as usize);
                 Ok(page)

@@ -108,8 +108,7 @@ impl Handles {
     }
 
     /// Whether SQLite uses the database: a program has locked it, or has one of the files beside it open.
-    // RENAME is_used -> is_used_by_sqlite
-    pub fn is_used(&self) -> bool {
+    pub fn is_used_by_sqlite(&self) -> bool {
         self.open
             .values()
             .any(|opened| opened.kind != FileKind::Database || !opened.lockers.is_empty())
@@ -211,7 +210,7 @@ impl Handles {
     /// wal-index.
     pub fn unproven_reader(&self, locks: &FileLocks, handle: Handle) -> Option<u32> {
         let opened = self.open.get(&handle).filter(|opened| opened.reach == Reach::Unproven)?;
-        opened.lockers.iter().find_map(|owner| locks.reader_without_index(*owner))
+        opened.lockers.iter().find_map(|owner| locks.pid_if_reading_without_index(*owner))
     }
 
     /// All handles that have an [unproven reader](Self::unproven_reader), each with that process.
@@ -249,10 +248,10 @@ mod tests {
         let mut handles = Handles::default();
         handles.set_backing_id(Some(5));
         handles.add(Handle(1), FileKind::Database);
-        assert!(!handles.is_empty() && !handles.is_used());
+        assert!(!handles.is_empty() && !handles.is_used_by_sqlite());
         assert_eq!(handles.backing_in_use(), None);
         handles.add(Handle(2), FileKind::Shm);
-        assert!(handles.is_used());
+        assert!(handles.is_used_by_sqlite());
         assert_eq!(handles.backing_in_use(), Some((5, 1)));
         assert_eq!(handles.of_kind(FileKind::Database), [Handle(1)]);
     }

@@ -157,7 +157,7 @@ fn may_truncate_wal(state: &State, len: u64) -> bool {
 /// The offset in the WAL at which the writer's last commit ends.
 fn end_of_last_commit(state: &State) -> Option<u64> {
     let WriteTracker::Wal(capture) = &state.transaction.as_ref()?.tracker else { return None };
-    let commit = capture.tip()?;
+    let commit = capture.committed_end()?;
     Some(frame_offset(commit.page_size, commit.frame.saturating_add(1)))
 }
 

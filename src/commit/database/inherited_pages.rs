@@ -43,7 +43,7 @@ impl Database {
         // waited for the verdict, so the usual path can finish the COMMIT.
         match self.encode(base, &withheld) {
             // Both must lead to the same position (transaction number and checksum).
-            Ok(Some(built)) if built.new == queued.new => {
+            Ok(Some(built)) if built.new == queued.position_after => {
                 if let Some(transaction) = &mut state.transaction {
                     transaction.stage = CommitStage::Proposed { withheld, preview: built.preview };
                 }

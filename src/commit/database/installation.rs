@@ -80,7 +80,7 @@ pub fn install(
         match content {
             // The sender has found that this node had the position `at`. Later entries have only advanced it from
             // there.
-            Content::AlreadyPresent(at) if store.head().txid >= at.txid => {}
+            Content::AlreadyPresent(at) if store.committed_position().txid >= at.txid => {}
             Content::AlreadyPresent(_) => return Err(store.skipped_snapshot_error()),
             Content::Pages(pages) if appends => {
                 store.snapshot_installer().install_through_wal(pages.file(), entry, incarnation)?;

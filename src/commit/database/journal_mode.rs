@@ -39,10 +39,10 @@ pub fn implicit_write_lock(state: &State) -> Option<LockRequest> {
 pub fn save_mode_set_by_transaction(storage: &Storage, state: &State) {
     let Some(mode) = state.transaction.as_ref().and_then(|open| open.mode_after) else { return };
     let has_left_wal = mode == JournalMode::Rollback;
-    if has_left_wal == storage.store().journal_choice().is_wal_left() {
+    if has_left_wal == storage.store().journal_choice().has_left_wal_mode() {
         return;
     }
-    storage.store().journal_choice().set_wal_left(has_left_wal);
+    storage.store().journal_choice().set_left_wal_mode(has_left_wal);
     tracing::info!(
         database = %storage.name(),
         "programs on this node use it {}",

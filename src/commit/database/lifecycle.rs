@@ -108,9 +108,9 @@ impl Database {
             weak_self: Weak::clone(this),
         });
         // The store's "ports" are its callbacks into the daemon. The kernel's cache is connected later, by the mount.
-        database.store.ports().connect(database.daemon_locks(), Arc::new(NoKernelCache));
+        database.store.services().connect(database.daemon_locks(), Arc::new(NoKernelCache));
         // With this one, the store syncs the Raft log's commit index before it writes pages into the database file.
-        database.store.ports().use_mark(Arc::new(CommitIndexSync::new(shared)));
+        database.store.services().use_mark(Arc::new(CommitIndexSync::new(shared)));
         // The tree is the internal database of the mount's directories and files. The other databases find it through
         // `lagging`, because they apply a log entry only when the tree has all earlier ones.
         if database.name.is_tree() {

@@ -47,7 +47,7 @@ impl<'a> LocalCopy<'a> {
             && !state.gate.is_applying()
             && state.gate.queue.is_empty()
             && state.gate.incarnation == Some(incarnation)
-            && self.storage.store().head() == position
+            && self.storage.store().committed_position() == position
     }
 }
 

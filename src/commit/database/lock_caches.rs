@@ -116,9 +116,10 @@ impl LockCaches {
             return;
         }
         let txids = match life {
-            LifeStage::Serving => {
-                SharedTxids { committed: store.head().txid, visible: store.position().txid }
-            }
+            LifeStage::Serving => SharedTxids {
+                committed: store.committed_position().txid,
+                visible: store.position().txid,
+            },
             _ => SharedTxids::default(),
         };
         if self.txids.replace(txids) != Some(txids) {

@@ -123,12 +123,12 @@ impl Database {
             Answer::Busy => libc::EAGAIN,
             // Another local program holds the write lock, or is next in line for it.
             Answer::Taken => {
-                state.holders.warn_if_held_long(&self.storage, &state.gate, request.pid);
+                state.holder_tracker.warn_if_held_long(&self.storage, &state.gate, request.pid);
                 libc::EAGAIN
             }
             // The write lock did not become available within `lock_wait`.
             Answer::NotInTime => {
-                state.holders.warn_if_held_long(&self.storage, &state.gate, request.pid);
+                state.holder_tracker.warn_if_held_long(&self.storage, &state.gate, request.pid);
                 count(&self.shared.counters.locks_busy);
                 libc::EAGAIN
             }
@@ -187,7 +187,7 @@ fn try_until(database: &Arc<Database>, deadline: Instant, request: LockRequest, 
         this.run_after(BLOCKING_RETRY_DELAY, move |this| {
             let database = Arc::clone(this);
             this.shared.runtime.spawn_blocking(move || {
-                if procfs::has_signal(request.pid) {
+                if procfs::has_unblocked_signal(request.pid) {
                     reply(Err(Errno(libc::EINTR)));
                 } else {
                     try_until(&database, deadline, request, reply);

@@ -67,8 +67,7 @@ impl StateMonitor {
     }
 
     /// Ends at the next [`Self::notify_progress`].
-    // RENAME next_applied -> next_progress
-    pub(crate) fn next_applied(&self) -> Notified<'_> {
+    pub(crate) fn next_progress(&self) -> Notified<'_> {
         self.progress.notified()
     }
 
@@ -126,8 +125,7 @@ impl StateMonitor {
 
     /// Whether only the process `pid` has connections on this node, and none of them writes. That is known only in WAL
     /// mode, where each connection keeps a lock.
-    // RENAME is_idle_in -> is_used_only_by_idle_process
-    pub(crate) fn is_idle_in(&self, pid: u32) -> bool {
+    pub(crate) fn is_used_only_by_idle_process(&self, pid: u32) -> bool {
         let gate = &self.state.lock().gate;
         !gate.has_writer() && gate.locks().pids().into_iter().eq([pid])
     }
@@ -146,8 +144,7 @@ impl StateMonitor {
     // ---- The queue
 
     /// The number of committed entries that readers on this node do not see yet.
-    // RENAME behind -> queued_entries
-    pub fn behind(&self) -> usize {
+    pub fn queued_entries(&self) -> usize {
         self.state.lock().gate.queue.len()
     }
 
@@ -234,7 +231,7 @@ mod tests {
         gate.queue.push_back(Queued {
             entry: EntryId { term: 1, index },
             incarnation: Incarnation(1),
-            new: Position::EMPTY,
+            position_after: Position::EMPTY,
             page_size: 4096,
             payload: Payload::Inline(Bytes::new()),
             since: Duration::ZERO,
@@ -256,10 +253,10 @@ mod tests {
     fn only_a_lost_database_gives_up_its_queue_for_a_fetch() {
         let monitor = with_queued(5);
         assert_eq!(monitor.begin_fetch(), None);
-        assert_eq!(monitor.behind(), 1);
+        assert_eq!(monitor.queued_entries(), 1);
         monitor.lock().gate.mark_lost(8192);
         assert_eq!(monitor.size_before_loss(), Some(8192));
         assert_eq!(monitor.begin_fetch(), Some(Incarnation(1)));
-        assert_eq!(monitor.behind(), 0);
+        assert_eq!(monitor.queued_entries(), 0);
     }
 }

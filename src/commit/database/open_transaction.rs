@@ -71,6 +71,6 @@ impl OpenTransaction {
                 .map_err(|error| storage.error_log().errno(&error))?;
         }
         let tracker = WriteTracker::begin(storage, file)?;
-        Ok(Self { has_private_index, ..Self::new(storage.store().head(), tracker) })
+        Ok(Self { has_private_index, ..Self::new(storage.store().committed_position(), tracker) })
     }
 }

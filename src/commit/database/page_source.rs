@@ -41,7 +41,7 @@ impl<'a> PageSource<'a> {
     pub fn written_pages(self, store: &store::Database) -> Result<WrittenPages, BuildError> {
         match self {
             Self::WalAndWithheldWrite { transaction, .. } => {
-                Ok(WrittenPages::in_wal(transaction.tip, transaction.latest.iter().copied()))
+                Ok(WrittenPages::in_wal(transaction.tip, transaction.latest_frames.iter().copied()))
             }
             Self::Tail(Frames { latest, tip }) => {
                 Ok(WrittenPages::in_wal(*tip, latest.iter().map(|(page, frame)| (*page, *frame))))

@@ -87,7 +87,7 @@ fn prepare_files_and_quorum(
                 return false;
             }
             // A staged file that no log entry names would be removed after a while.
-            staged.keep(&shared.group);
+            staged.postpone_removal(&shared.group);
         }
         true
     };

@@ -107,7 +107,7 @@ fn inherit_writer(
         base: record.base_position,
         proposal,
         tail,
-        head: database.store.head(),
+        head: database.store.committed_position(),
         head_index: database.store.applied().index,
         is_exclusive_without_journal: hold.phase == Phase::Writing
             && has_exclusive_lock(record, &hold)
@@ -129,7 +129,7 @@ fn rebuild_transaction(
     let hold = &writer.hold;
     // With `locking_mode=EXCLUSIVE`, a program may keep a wal-index in its own memory.
     let has_private_index =
-        hold.application().is_some_and(|owner| record.locks.has_own_index(owner));
+        hold.application().is_some_and(|owner| record.locks.uses_heap_index(owner));
     if has_private_index {
         // The daemon keeps the shared wal-index up to date for such a program. The previous daemon may have ended before
         // it entered the last commit there.
@@ -138,7 +138,7 @@ fn rebuild_transaction(
     let tracker = WriteTracker::resume(&database.storage, hold).map_err(|error| {
         StoreError::Invalid { name: database.name.clone(), reason: error.to_string() }
     })?;
-    let mut transaction = OpenTransaction::new(database.store.head(), tracker);
+    let mut transaction = OpenTransaction::new(database.store.committed_position(), tracker);
     transaction.has_private_index = has_private_index;
     // A program with the exclusive lock may have made earlier transactions under it.
     transaction.reuses_lock = has_exclusive_lock(record, hold);

@@ -51,11 +51,9 @@ pub struct Shared {
     pub staging_directory: std::path::PathBuf,
     pub counters: Counters,
     /// The imports and large transactions that are under way, with their progress.
-    // RENAME work -> long_work
-    pub work: LongWork,
+    pub long_work: LongWork,
     /// Finds out whether a process that waits for a quorum has been killed.
-    // RENAME callers -> caller_watcher
-    pub(crate) callers: CallerWatcher,
+    pub(crate) caller_watcher: CallerWatcher,
     names: OnceLock<NodeNames>,
     /// Says whether a process has lost its lock on an ordinary file.
     pub(super) lost_lock_check: OnceLock<LostLockCheck>,
@@ -79,8 +77,7 @@ pub struct Shared {
     /// So a process whose application has moved to another node cannot write on top of that node's commits.
     pub applications: watch::Sender<Arc<Applications>>,
     /// The changes of ordinary files that the log has committed.
-    // RENAME batches -> committed_batches
-    pub(crate) batches: SharedBatches,
+    pub(crate) committed_batches: SharedBatches,
     /// The commits and file changes that were answered early, as with write-behind, and that no quorum has yet.
     pub pending: PendingQueues,
     /// While an application runs on this node, the kernel may cache the names in its directory. When that ends, this is
@@ -122,8 +119,8 @@ impl Shared {
             arbiter: RwLock::new(Weak::new()),
             staging_directory: staged,
             counters: Counters::default(),
-            work: LongWork::default(),
-            callers: CallerWatcher::default(),
+            long_work: LongWork::default(),
+            caller_watcher: CallerWatcher::default(),
             names: OnceLock::new(),
             lost_lock_check: OnceLock::new(),
             corrupt_pages: CorruptPages::default(),
@@ -134,7 +131,7 @@ impl Shared {
             stopped: AtomicBool::new(false),
             applied,
             applications,
-            batches: SharedBatches::default(),
+            committed_batches: SharedBatches::default(),
             pending: PendingQueues::new(context, socket),
             name_cache_expiry: Mutex::default(),
         })
@@ -142,7 +139,7 @@ impl Shared {
 
     /// Ends when `caller`, a process or thread that waits for an answer of the mount, gets a fatal signal.
     pub(crate) fn until_killed(&self, caller: Caller) -> BoxFuture<'static, ()> {
-        let callers = self.callers.clone();
+        let callers = self.caller_watcher.clone();
         async move { _ = callers.until_interrupted(caller, Interruption::Death).await }.boxed()
     }
 

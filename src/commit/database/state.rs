@@ -44,8 +44,7 @@ pub(crate) struct State {
     /// The program from which the WAL is hidden while it changes the journal mode, if there is one.
     pub wal_suspension: WalSuspension,
     /// Which program holds the write lock, for the status and for warnings.
-    // RENAME holders -> holder_tracker
-    pub holders: HolderTracker,
+    pub holder_tracker: HolderTracker,
     /// The Raft leader that has not answered the last request for the cluster-wide write lock.
     pub unresponsive_leader: UnresponsiveLeader,
     /// Decides when the files of an unused database are closed.
@@ -74,7 +73,7 @@ impl State {
             handles: Handles::default(),
             lock_caches: LockCaches::default(),
             wal_suspension: WalSuspension::default(),
-            holders: HolderTracker::default(),
+            holder_tracker: HolderTracker::default(),
             unresponsive_leader: UnresponsiveLeader::default(),
             idle: IdleTimer::new(),
             diverged_head: None,
@@ -193,7 +192,7 @@ impl State {
 
     /// Whether the files contradict the log. That ends when a snapshot replaces them, and so changes their position.
     pub fn is_diverged(&self, storage: &Storage) -> bool {
-        self.diverged_head.is_some_and(|head| head == storage.store().head())
+        self.diverged_head.is_some_and(|head| head == storage.store().committed_position())
     }
 
     /// Fails with `EIO` if the files have diverged, so that nobody reads rows that the cluster does not have.

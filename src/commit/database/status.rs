@@ -39,6 +39,6 @@ impl Database {
     /// lock.
     pub fn writer(&self) -> Option<LockHolder> {
         let state = self.state.lock();
-        state.holders.current(&self.shared, &state.gate)
+        state.holder_tracker.current(&self.shared, &state.gate)
     }
 }

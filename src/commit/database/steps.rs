@@ -183,7 +183,7 @@ impl Database {
             if state.gate.stage == LifeStage::Deleted {
                 return false;
             }
-            self.step_gate(state, Event::Queued(queued.clone()), deferred);
+            self.step_gate(state, Event::RemoteTransaction(queued.clone()), deferred);
             true
         })
     }

@@ -104,8 +104,12 @@ impl Storage {
 
     /// Whether the WAL has transactions that the database file lacks.
     pub(super) fn has_frames(&self) -> bool {
-        let is_checkpointed =
-            || self.store.wal().backfill().is_ok_and(|(frames, backfilled)| frames <= backfilled);
+        let is_checkpointed = || {
+            self.store
+                .wal()
+                .frames_and_backfilled()
+                .is_ok_and(|(frames, backfilled)| frames <= backfilled)
+        };
         // The store closes the files of an unused database only when the WAL is empty.
         let are_files_closed = || self.store.handles().has_nothing_to_close();
         self.is_wal() && !are_files_closed() && !is_checkpointed()

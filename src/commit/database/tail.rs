@@ -36,7 +36,7 @@ impl Database {
         let has_undone_group_in_this_wal =
             undone_group.is_some_and(|group| group.salts == transaction.tip.salts);
         // `latest` has the last frame of each changed page.
-        !transaction.latest.is_empty()
+        !transaction.latest_frames.is_empty()
             && state.gate.may_become_pending()
             && !has_undone_group_in_this_wal
             // A fenced writer is left over from an earlier run of its application.
@@ -55,7 +55,9 @@ impl Database {
         deferred: &mut Deferred,
     ) -> Result<u32, Errno> {
         let CommitFrameWrite { transaction, offset, data } = write;
-        let WalTransaction { page_size, pages, first_frame, last_frame, tip, .. } = *transaction;
+        let WalTransaction {
+            page_size, database_pages: pages, first_frame, last_frame, tip, ..
+        } = *transaction;
         // If the writer dies, the daemon has to enter the commit into the wal-index, and a full disk must not stop
         // that. So the space is reserved now.
         let reserved = self.store.reserve(page_size, pages, last_frame - first_frame + 1);
@@ -64,11 +66,11 @@ impl Database {
             .and_then(|()| self.storage.write_bytes(FileKind::Wal, offset, data));
         if let Err(errno) = written {
             // For the gate, a commit that cannot be written ends like one that the log refuses.
-            self.step_gate(state, Event::Refused, deferred);
+            self.step_gate(state, Event::CommitRefused, deferred);
             return Err(errno);
         }
         self.store.history().add_pending(epoch, first_frame, tip);
-        self.step_gate(state, Event::Pending { last_frame }, deferred);
+        self.step_gate(state, Event::CommitPending { last_frame }, deferred);
         // This saves the writer's next transaction two lock requests.
         self.preset_read_mark_if_lock_is_cached(state, tip);
         Ok(data.len() as u32)
@@ -112,7 +114,7 @@ impl Database {
         if !self.has_group_commit() {
             self.set_tail_aside();
         }
-        if let Err(error) = self.store.tail().undo() {
+        if let Err(error) = self.store.pending_frames().undo() {
             // The files of a deleted database may be closed, and need no undo.
             if self.state.is_deleted() {
                 return;

@@ -16,7 +16,7 @@ use crate::counters::count;
 impl Database {
     /// Saves a copy with the refused commits, before they are undone.
     pub(super) fn set_tail_aside(&self) {
-        match self.store.tail().set_aside(SystemTime::now()) {
+        match self.store.pending_frames().set_aside(SystemTime::now()) {
             Ok(None) => {}
             Ok(Some(kept)) => {
                 count(&self.shared.counters.set_aside);
@@ -34,7 +34,7 @@ impl Database {
 
     /// Syncs the files, and writes the sync marker.
     pub(super) fn sync_tail_with_marker(&self) {
-        let synced = self.store.tail().sync_overdue();
+        let synced = self.store.pending_frames().mark_overdue();
         self.may_have_sync_marker.store(true, Ordering::SeqCst);
         if let Err(error) = synced {
             tracing::warn!(database = %self.name, %error, "commits that only this node has cannot be synced to its disk");
@@ -48,7 +48,7 @@ impl Database {
     /// Removes the sync marker, now that the tail has ended.
     pub(super) fn remove_sync_marker(&self) {
         if self.may_have_sync_marker.swap(false, Ordering::SeqCst) {
-            self.store.tail().clear_overdue();
+            self.store.pending_frames().clear_overdue();
         }
     }
 }

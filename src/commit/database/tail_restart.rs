@@ -24,7 +24,7 @@ impl Database {
         let Some(WalTail { epoch, base_frame, tip, stage, .. }) = tail else { return Ok(None) };
         // The previous daemon may have left the marker file.
         self.may_have_sync_marker.store(true, Ordering::SeqCst);
-        let frames_to = |end| self.store.tail().latest_frames(base_frame, end);
+        let frames_to = |end| self.store.pending_frames().latest_frames(base_frame, end);
         let sent = match stage {
             TailStage::Unsent => None,
             TailStage::Sent { id, tip: sent_tip } => Some((id, frames_to(sent_tip)?)),

@@ -43,7 +43,7 @@ fn replace_index(storage: &Storage, monitor: &StateMonitor) -> Result<(), StoreE
     let deadline = Instant::now() + APPLY_TIMEOUT;
     // A stop of the node can cancel the applying of a large transaction. Nothing writes then, although the gate still
     // says "applying".
-    let is_apply_cancelled = || storage.shared().work.was_cancelled(storage.name());
+    let is_apply_cancelled = || storage.shared().long_work.was_cancelled(storage.name());
     // The store holds the returned guard during the replacement, so that no applying begins. `None` makes it fail with
     // `Busy`.
     let lock_unless_applying = || {

@@ -85,7 +85,7 @@ impl Database {
         if let Some((withheld, _)) = withheld {
             deferred.fail_withheld(withheld, Errno(libc::EIO));
         }
-        self.finish_failed_commit(state, gate::Event::Refused, deferred);
+        self.finish_failed_commit(state, gate::Event::CommitRefused, deferred);
     }
 
     /// Tells the gate how a COMMIT that got an error has ended. A writer that has the database to itself keeps its

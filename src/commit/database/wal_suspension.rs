@@ -90,7 +90,7 @@ impl State {
         self.wal_suspension.set_owner(storage, owner)?;
         // In WAL mode, the daemon keeps a lock on the wal-index, because SQLite truncates a wal-index that nobody else
         // has open. This takes that lock if the database is in WAL mode now.
-        self.gate.hold_index_open(storage.gate_mode());
+        self.gate.keep_wal_index_open(storage.gate_mode());
         self.record_for_restart(storage);
         Ok(())
     }
@@ -101,7 +101,7 @@ impl State {
         &mut self,
         storage: &Storage,
     ) -> Result<(), StoreError> {
-        let has_left_wal_mode = storage.store().journal_choice().is_wal_left();
+        let has_left_wal_mode = storage.store().journal_choice().has_left_wal_mode();
         let is_wal_mode =
             !has_left_wal_mode && storage.store().handles().mode_in_file()? == JournalMode::Wal;
         let writer = self.gate.hold.as_ref().and_then(Hold::application);

@@ -75,7 +75,8 @@ impl Database {
             // Begin the transaction as an application with a rollback journal would, with the daemon as its writer.
             self.step_gate(state, Event::WalSwitchBegins { pid: std::process::id() }, deferred);
             let tracker = WriteTracker::with_changed_pages(&self.storage);
-            state.transaction = Some(OpenTransaction::new(self.store.head(), tracker));
+            state.transaction =
+                Some(OpenTransaction::new(self.store.committed_position(), tracker));
             // Write the new header into the overlay, where uncommitted pages wait, and commit it.
             match self.wal_switch.begin(&self.store) {
                 Ok(changes) => {

@@ -69,7 +69,7 @@ pub fn track_wal_write(
         Ok(event) if has_private_index && offset < HEADER_SIZE as u64 => {
             // A new header restarts the WAL. The program is about to overwrite frames that the shared wal-index refers
             // to. So that index is first brought up to the last commit.
-            let indexed = storage.store().exclusive_use().on_commit(capture.tip());
+            let indexed = storage.store().exclusive_use().on_commit(capture.committed_end());
             indexed.map(|()| event).map_err(|error| storage.error_log().errno(&error))
         }
         Ok(WalEvent::CommitPoint(_)) if has_committed => {

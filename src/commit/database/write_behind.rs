@@ -53,7 +53,7 @@ impl Database {
         // There is an epoch only if the database belongs to an application that runs on this node.
         let epoch = self.shared.sole_writer_epoch(self.name.as_str().as_bytes())?;
         // `latest` has one element for each changed page.
-        let bytes = transaction.latest.len() as u64 * u64::from(transaction.page_size);
+        let bytes = transaction.latest_frames.len() as u64 * u64::from(transaction.page_size);
         let queue = self.shared.pending.write_behind_queue(epoch, &self.name, bytes)?;
         let may_be_pending = self.may_join_tail(state, transaction)
             // A tail never mixes two runs. That also excludes the tail of a group commit, which has a reserved epoch.
@@ -103,7 +103,7 @@ impl PendingDatabase for Database {
     /// Encodes the pending commits in `frames` as one transaction. Returns `None` if the database has been deleted.
     fn build_part(&self, frames: &Frames) -> Option<BundlePart> {
         let source = PageSource::Tail(frames);
-        let base = self.store.head();
+        let base = self.store.committed_position();
         let built =
             LtxBuilder { storage: &self.storage, source, base, keeps_modification_time: false }
                 .build();

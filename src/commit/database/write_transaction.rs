@@ -34,7 +34,7 @@ impl Database {
         // rollback journal must not begin then, because its pages would be lost with this daemon's memory.
         // `is_for_next_daemon` tests both. The request stays unanswered, and the kernel sends it to the next daemon.
         if self.shared.admission.is_for_next_daemon(request) {
-            self.step_gate(state, Event::WriteFailed(request), deferred);
+            self.step_gate(state, Event::BeginWriteFailed(request), deferred);
             return self.shared.admission.leave_unanswered(reply);
         }
         // A fenced handle belongs to an earlier run of its application, and must not commit.
@@ -44,7 +44,7 @@ impl Database {
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
         let is_wal_mode = file == LockFile::Shm;
         // With `locking_mode=EXCLUSIVE`, a program may keep the wal-index in its own memory.
-        let has_private_index = state.gate.locks().has_own_index(request.owner);
+        let has_private_index = state.gate.locks().uses_heap_index(request.owner);
         let has_group = self.has_group_commit();
         let begin = || {
             let transaction = OpenTransaction::begin(&self.storage, file, has_private_index)?;
@@ -64,7 +64,7 @@ impl Database {
                 deferred.answer(reply, Ok(()));
             }
             Err(errno) => {
-                self.step_gate(state, Event::WriteFailed(request), deferred);
+                self.step_gate(state, Event::BeginWriteFailed(request), deferred);
                 count(&self.shared.counters.locks_busy);
                 deferred.answer(reply, Err(errno));
             }
@@ -114,7 +114,7 @@ pub fn end_transaction(
     }
     // This also repairs a header of the wal-index that a dying writer left half-written.
     let published = if transaction.has_private_index {
-        storage.store().exclusive_use().on_commit(capture.tip())
+        storage.store().exclusive_use().on_commit(capture.committed_end())
     } else {
         storage.store().history().publish_if_needed()
     };

@@ -58,8 +58,7 @@ impl PendingQueues {
     }
 
     /// The queue of an epoch with write-behind, or `None` if the epoch has no counted queue.
-    // RENAME counted_queue -> write_behind_queue
-    pub fn counted_queue(&self, epoch: u64) -> Option<Arc<PendingChanges>> {
+    pub fn queue_with_write_behind(&self, epoch: u64) -> Option<Arc<PendingChanges>> {
         let queue = self.by_epoch.lock().get(&epoch).cloned();
         queue.filter(|queue| queue.is_counted())
     }

@@ -168,8 +168,7 @@ impl PendingChanges {
     }
 
     /// The id of the file of counters. The supervisor compares it with the id of the file that it has mapped.
-    // RENAME gate_id -> counters_id
-    pub fn gate_id(&self) -> Option<u32> {
+    pub fn counters_id(&self) -> Option<u32> {
         self.state.lock().counters().map(|file| file.counters.id())
     }
 
@@ -213,7 +212,7 @@ impl PendingChanges {
     /// records and commits keep their order. Its argument says whether a commit is pending before the record.
     pub(crate) fn add_record<T>(&self, store_record: impl FnOnce(bool) -> T) -> T {
         let state = &mut *self.state.lock();
-        state.pending.add_record();
+        state.pending.note_file_change();
         state.share_counters();
         store_record(state.pending.has_commits())
     }
@@ -221,7 +220,7 @@ impl PendingChanges {
     /// Gives a change number to a write to a file that is still open.
     pub(crate) fn add_draft_write(&self) {
         let state = &mut *self.state.lock();
-        state.pending.add_record();
+        state.pending.note_file_change();
         state.draft_writes.add(state.pending.newest_change());
         state.share_counters();
     }
@@ -262,7 +261,7 @@ impl PendingChanges {
 impl State {
     /// The change number up to which a quorum has all commits, records and writes to open files.
     fn settled(&self) -> u64 {
-        self.pending.progress().changes_safe_up_to.min(self.draft_writes.settled())
+        self.pending.progress().changes_settled_up_to.min(self.draft_writes.settled())
     }
 
     fn counters(&self) -> Option<&CountersWriter> {

@@ -133,13 +133,11 @@ pub struct NodeContext {
 
 impl NodeContext {
     /// The record store. It is `None` before that is set at the start, and after it is dropped at the end.
-    // RENAME records -> record_store
-    pub fn records(&self) -> Option<Arc<dyn RecordStore>> {
+    pub fn record_store(&self) -> Option<Arc<dyn RecordStore>> {
         self.record_store.get().and_then(Weak::upgrade)
     }
 
-    // RENAME drafts -> draft_source
-    pub fn drafts(&self) -> Option<Arc<dyn DraftSource>> {
+    pub fn draft_source(&self) -> Option<Arc<dyn DraftSource>> {
         self.draft_source.get().and_then(Weak::upgrade)
     }
 

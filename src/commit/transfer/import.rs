@@ -102,10 +102,10 @@ pub(crate) fn prepare_file(
     let node = if from == ImportedFrom::Mount { NO_WRITER } else { shared.group.own_id().0 };
     let as_wal = from != ImportedFrom::Mount && shared.settings.current().turn_to_wal;
     // The job publishes the progress. When the node stops, its next report fails, which interrupts the encoding.
-    let job = shared.work.begin(database);
+    let job = shared.long_work.begin(database);
     let progress = |done, bytes| job.report(WorkStage::Packing, done, bytes);
     let encoded = file.encode(target, node, signed_unix_ms(), as_wal, &progress);
-    if shared.work.was_cancelled(database) {
+    if shared.long_work.was_cancelled(database) {
         return Err(unavailable(database, "the node is stopping"));
     }
     let (target, encoded) = encoded.map_err(invalid)?;
@@ -192,7 +192,7 @@ impl<'a> Import<'a> {
         let group = &shared.group;
         let others = group.others();
         let send = move |node| async move { (node, staged.send_with_retries(group, node).await) };
-        let job = shared.work.begin(self.name);
+        let job = shared.long_work.begin(self.name);
         let report_progress = |nodes_done: usize| {
             let reported =
                 job.report(WorkStage::Sending, len * nodes_done as u64, len * others.len() as u64);
@@ -343,7 +343,7 @@ mod tests {
         };
         assert_eq!(import().unwrap().pages, 1);
         assert_eq!(node.bytes_of(&app), first_page());
-        assert!(matches!(node.databases.check(&app, TIMEOUT), Copy::Sound { pages: 1, .. }));
+        assert!(matches!(node.databases.verify_copy(&app, TIMEOUT), Copy::Sound { pages: 1, .. }));
         assert!(node.databases.find(&app).unwrap().commit_time().unwrap().is_copy);
         assert!(matches!(import(), Err(TransferError::Exists(_))));
     }

@@ -179,7 +179,7 @@ impl<'a> LostDatabases<'a> {
         bytes: u64,
     ) -> Result<(), StoreError> {
         // The placeholder is an empty database, to which no log entry has been applied.
-        let empty_files = self.catalog.store().create_slot(name)?;
+        let empty_files = self.catalog.store().create_empty(name)?;
         let last_index = 0;
         let database =
             self.catalog.new_database(empty_files, name.clone(), Some(incarnation), last_index);

@@ -72,7 +72,7 @@ impl<'a> SnapshotInstall<'a> {
     fn take_over_cluster_state(self) {
         let shared = self.catalog.shared();
         // The batches are the changes of ordinary files that no database has yet. Readers here now get the snapshot's.
-        shared.batches.take_state(self.cluster_state);
+        shared.committed_batches.take_state(self.cluster_state);
         shared.set_applications(self.cluster_state.applications());
         shared.set_learners(&self.cluster_state.registry().learners());
         // While an application runs here, the kernel caches the names in its directory. If it has just stopped running
@@ -208,7 +208,7 @@ impl<'a> SnapshotInstall<'a> {
     /// not set aside, because the converted directory still has it. Warns if it is ahead of the founder's, or differs.
     fn warn_if_converted_data_differs(self, database: &Database) {
         let founder_position = self.cluster_state.database(&database.name).map(|it| it.position);
-        let here = database.store().head();
+        let here = database.store().committed_position();
         if founder_position.is_some_and(|founder| here.txid >= founder.txid && here != founder) {
             tracing::warn!(
                 database = %database.name, here = %here,

@@ -61,13 +61,12 @@ pub struct MessageReceiver<'a> {
     /// The receiver's name, which is the subject of the problem that is raised when deliveries to it fail.
     pub name: &'a str,
     /// How long problems must have lasted before this receiver is notified. This is its setting `after`.
-    // RENAME after -> min_duration
-    pub after: Duration,
+    pub min_duration: Duration,
 }
 
 impl MessageReceiver<'_> {
     fn min_duration_ms(&self) -> i64 {
-        i64::try_from(self.after.as_millis()).unwrap_or(i64::MAX)
+        i64::try_from(self.min_duration.as_millis()).unwrap_or(i64::MAX)
     }
 }
 

@@ -19,7 +19,7 @@ use litefs_py_base::engine::{Safety, SafetyLevel, SafetyProblem, Status};
 
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 const PHONE: MessageReceiver<'_> =
-    MessageReceiver { id: "phone", name: "ntfy", after: Duration::from_secs(30) };
+    MessageReceiver { id: "phone", name: "ntfy", min_duration: Duration::from_secs(30) };
 const HEARTBEAT_SECONDS: i64 = 30;
 const NOTHING: [&str; 0] = [];
 
@@ -174,11 +174,13 @@ impl Cluster {
             if topics.is_empty() {
                 continue;
             }
-            list.merge(topics.iter().flat_map(|topic| topic.attempted(PHONE.id, now_ms)));
+            list.merge(topics.iter().flat_map(|topic| topic.entries_for_attempt(PHONE.id, now_ms)));
             if self.is_receiver_down {
                 continue;
             }
-            list.merge(topics.iter().flat_map(|topic| topic.delivered(PHONE.id, now_ms)));
+            list.merge(
+                topics.iter().flat_map(|topic| topic.entries_for_delivery(PHONE.id, now_ms)),
+            );
             let mut words = Vec::new();
             for Incident { kind, subject, until_ms, .. } in
                 topics.iter().map(|it| it.combined_incident(now_ms))
@@ -297,7 +299,7 @@ fn no_day_has_more_messages_than_ntfy_takes() {
         let topics =
             MessageScheduler { status, list, scope: ReportingScope::Cluster, now_ms }.due(&PHONE);
         count += usize::from(!topics.is_empty());
-        list.merge(topics.iter().flat_map(|topic| topic.delivered(PHONE.id, now_ms)));
+        list.merge(topics.iter().flat_map(|topic| topic.entries_for_delivery(PHONE.id, now_ms)));
     }
     assert!((200..250).contains(&count), "{count}");
 }

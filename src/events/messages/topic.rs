@@ -78,16 +78,14 @@ impl Topic {
     }
 
     /// Returns the entries to merge into the history before this topic is sent. They mark it as attempted.
-    // RENAME attempted -> entries_for_attempt
-    pub fn attempted(&self, receiver_id: &str, now_ms: i64) -> Vec<IncidentEntry> {
+    pub fn entries_for_attempt(&self, receiver_id: &str, now_ms: i64) -> Vec<IncidentEntry> {
         let end = DeliveryState::EndAttempted(now_ms);
         let last_state = if self.is_over { end } else { DeliveryState::StartAttempted(now_ms) };
         self.with_states(receiver_id, end, last_state)
     }
 
     /// Returns the entries to merge into the history when the message that was sent at `sent_ms` has arrived.
-    // RENAME delivered -> entries_for_delivery
-    pub fn delivered(&self, receiver_id: &str, sent_ms: i64) -> Vec<IncidentEntry> {
+    pub fn entries_for_delivery(&self, receiver_id: &str, sent_ms: i64) -> Vec<IncidentEntry> {
         let last_state = if self.is_over {
             DeliveryState::EndDelivered
         } else {

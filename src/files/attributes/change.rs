@@ -105,7 +105,7 @@ impl Attributes {
         match destination(state, in_tree.as_ref(), change) {
             Destination::DraftOnly => {
                 // In an application's directory, only the node that runs the application may change anything.
-                self.context.tree.check_grant(&state.users.path)?;
+                self.context.tree.check_path_writable(&state.handle_details.path)?;
                 // Start from the tree's permissions, unless the draft has changed them before.
                 if state.new_permissions.is_none()
                     && let Some(entry) = in_tree
@@ -135,7 +135,7 @@ impl Attributes {
         let tree = Arc::clone(&self.context.tree);
         let set = move |tables: &Tables<'_>| {
             let Some(old) = tables.entries().get(file)? else { return Ok(()) };
-            tree.check_grant_of_entry(tables, old.id)?;
+            tree.check_entry_writable(tables, old.id)?;
             let mut entry = old.clone();
             if is_root_with_default_permissions(&entry) && change.sets_permissions() {
                 // The mount's root shows the permissions from the node's settings until the first `chmod` or `chown`,
@@ -163,7 +163,7 @@ impl Attributes {
         let tree = Arc::clone(&self.context.tree);
         let set = move |tables: &Tables<'_>| {
             let database = tree.databases.find(&name).ok_or(FileError::Errno(libc::ESTALE))?;
-            tree.check_grant(name.as_str().as_bytes())?;
+            tree.check_path_writable(name.as_str().as_bytes())?;
             let old = find_or_create_main_entry(tree.defaults, tables, &name)?;
             let mut entry = old.clone();
             if change.mtime_ns.is_some() {

@@ -85,12 +85,11 @@ impl Attributes {
 
     /// Returns the attributes of an instance, which is one version of a file as the kernel knows it.
     pub fn stat(&self, instance: FileInstance) -> Result<Stat> {
-        self.stat_of(instance, self.context.tree.entry(instance.file)?)
+        self.stat_with_entry(instance, self.context.tree.entry(instance.file)?)
     }
 
     /// Like [`Self::stat`], for a caller that has read the tree's entry already.
-    // RENAME stat_of -> stat_with_entry
-    pub fn stat_of(&self, instance: FileInstance, in_tree: Option<Entry>) -> Result<Stat> {
+    pub fn stat_with_entry(&self, instance: FileInstance, in_tree: Option<Entry>) -> Result<Stat> {
         match self.context.open_files.get(instance) {
             Ok(open) => Ok(stat_of_open(&open.draft.lock(), in_tree)),
             Err(_) => self.stat_of_closed(in_tree.ok_or(FileError::Errno(libc::ESTALE))?),

@@ -173,9 +173,9 @@ impl KernelCache {
     pub fn allow_caching_new(&self, instance: FileInstance) -> CacheTimes {
         let revision = self.context.tree.revision();
         let is_cached =
-            self.context.tree.named(instance.file).ok().flatten().is_some_and(|entry| {
-                entry.is_directory() && self.is_sole_writer_since(entry.parent, revision)
-            });
+            self.context.tree.get_unless_removed(instance.file).ok().flatten().is_some_and(
+                |entry| entry.is_directory() && self.is_sole_writer_since(entry.parent, revision),
+            );
         if is_cached { SOLE_WRITER_TIMES } else { CacheTimes::default() }
     }
 

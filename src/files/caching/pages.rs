@@ -22,7 +22,7 @@ impl KernelCache {
         {
             self.context.notifier.drop_attributes(instance);
         }
-        open.cache.lock().may_be_kept()
+        open.cache.lock().may_keep_cached_pages()
     }
 
     /// Notes that the kernel's cached pages match the instance's content, so that later opens may keep them.

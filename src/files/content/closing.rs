@@ -26,7 +26,7 @@ impl FileContent {
         // If both fail, the program gets the first error, and the lost writes still count as reported.
         published.and(reported)?;
         // The file may have been moved since it was opened, so the path of that time is only the fallback.
-        let path_when_opened = || open.draft.lock().state.users.path.clone();
+        let path_when_opened = || open.draft.lock().state.handle_details.path.clone();
         self.context
             .committer
             .wait_before_fsync(
@@ -72,8 +72,8 @@ impl FileContent {
         {
             let mut draft = open.draft.lock();
             draft.state.handles.remove(&handle).ok_or(FileError::Errno(libc::ESTALE))?;
-            draft.state.users.openers.remove(&handle);
-            draft.state.users.unreported_handles.remove(&handle);
+            draft.state.handle_details.openers.remove(&handle);
+            draft.state.handle_details.unreported_handles.remove(&handle);
             draft.save_best_effort();
         }
         self.context.open_files.close_if_unused(instance);
@@ -98,15 +98,16 @@ fn report_lost_writes(
     handles: impl FnOnce(&DraftState) -> Vec<u64>,
 ) -> Result<()> {
     let mut draft = open.draft.lock();
-    if draft.state.users.unreported_handles.is_empty() {
+    if draft.state.handle_details.unreported_handles.is_empty() {
         return Ok(());
     }
     let handles = handles(&draft.state);
-    if !handles.iter().any(|handle| draft.state.users.unreported_handles.contains(handle)) {
+    if !handles.iter().any(|handle| draft.state.handle_details.unreported_handles.contains(handle))
+    {
         return Ok(());
     }
     if !draft.state.stage.is_fenced() {
-        draft.state.users.unreported_handles.retain(|handle| !handles.contains(handle));
+        draft.state.handle_details.unreported_handles.retain(|handle| !handles.contains(handle));
         draft.save_best_effort();
     }
     Err(FileError::Errno(libc::EIO))

@@ -63,7 +63,9 @@ impl FileContent {
     /// Whether a program that looked the name up again would get another instance: because the file was removed, the
     /// draft is fenced, or the tree has a newer version and the draft has no writes.
     pub fn is_superseded(&self, instance: FileInstance) -> Result<bool> {
-        let Some(entry) = self.context.tree.named(instance.file)? else { return Ok(true) };
+        let Some(entry) = self.context.tree.get_unless_removed(instance.file)? else {
+            return Ok(true);
+        };
         Ok(self.context.open_files.get(instance).is_ok_and(|open| {
             let state = &open.draft.lock().state;
             state.stage.is_fenced()
@@ -105,10 +107,10 @@ impl FileContent {
             return Err(FileError::IsDatabase(name));
         }
         if writes {
-            tree.check_grant(&path)?;
+            tree.check_path_writable(&path)?;
             // Another name of the file may lie in an application's directory.
             if entry.extra_names > 0 {
-                tree.read(|tables| tree.check_grant_of_entry(tables, entry.id))?;
+                tree.read(|tables| tree.check_entry_writable(tables, entry.id))?;
             }
         }
         Ok(Some(CommittedVersion { entry, pieces, path: Some(path) }))
@@ -128,12 +130,12 @@ impl FileContent {
         let may_be_database = may_be_sqlite && entry.size.is_multiple_of(SQLITE_PAGE_BYTES_MIN);
         !may_be_database
             && self.context.tree.is_sole_writer(entry.parent)
-            && !self.context.leases.held().has_lock(|locker, _| locker.file == file)
+            && !self.context.leases.local_locks().any_held_or_lost(|locker, _| locker.file == file)
     }
 
     /// Reads from the draft. It returns fewer than `len` bytes only at the end of the file.
     pub async fn read(&self, instance: FileInstance, offset: u64, len: u32) -> Result<Vec<u8>> {
-        let open = self.context.leases.open_unless_fenced(instance)?;
+        let open = self.context.leases.unfenced_file(instance)?;
         let len = u64::from(len);
         let mut fetched = Vec::new();
         // If another node's changes were merged into the draft, a write over them could rest on outdated bytes, and is
@@ -163,7 +165,7 @@ impl FileContent {
                 }
                 Err(error) => {
                     // This fetches the block if the error names a missing one, and returns any other error.
-                    Box::pin(self.context.tree.fetch_missing(error, &mut fetched)).await?;
+                    Box::pin(self.context.tree.fetch_block_or_fail(error, &mut fetched)).await?;
                 }
                 read => return read,
             }
@@ -172,7 +174,7 @@ impl FileContent {
 
     /// lseek(2): finds the next hole or the next data from `offset` on. The end of the file counts as a hole.
     pub async fn seek(&self, instance: FileInstance, offset: u64, wants_hole: bool) -> Result<u64> {
-        let open = self.context.leases.open_unless_fenced(instance)?;
+        let open = self.context.leases.unfenced_file(instance)?;
         let may_have_filled_holes = {
             let draft = open.draft.lock();
             draft.state.may_be_mapped() && draft.pieces.contains(&HOLE)

@@ -193,7 +193,7 @@ impl FileContent {
         // An edit reads all that it needs before it changes anything, so it can be repeated after a missing block was
         // fetched.
         while let Err(error) = self.try_edit(&open, thread, &change) {
-            let fetching = self.context.tree.fetch_missing(error, &mut fetched);
+            let fetching = self.context.tree.fetch_block_or_fail(error, &mut fetched);
             fetching.await.inspect_err(note_failure)?;
         }
         Ok(())
@@ -223,15 +223,15 @@ impl FileContent {
             return Err(FileError::Errno(libc::ESTALE));
         }
         // Only the node that runs an application has the grant to write its directory.
-        self.context.tree.check_grant(&draft.state.users.path)?;
+        self.context.tree.check_path_writable(&draft.state.handle_details.path)?;
         // The draft must not be published if the thread loses one of the file locks that it holds now.
-        self.context.leases.held().note_locks_in_force(draft, thread)?;
+        self.context.leases.local_locks().note_locks_in_force(draft, thread)?;
         // If the last append was half of a write(2), this edit ends the wait for the other half.
         draft.split_append = None;
         draft.writers.insert(thread);
         // The node may delay an application's answers to its clients until a quorum has its writes. That includes this
         // one.
-        self.context.tree.databases.cluster().add_draft_write(&draft.state.users.path);
+        self.context.tree.databases.cluster().add_draft_write(&draft.state.handle_details.path);
         Ok(())
     }
 }

@@ -59,7 +59,7 @@ impl Retention {
         // If the leader has moved the version's pieces into blocks ("packing"), this switches the draft to those.
         let is_newest_version = follow_packing(tree, &writer, open)?;
         // The tree itself keeps the content of the newest version of a file that has a name.
-        if is_newest_version && tree.named(open.instance.file)?.is_some() {
+        if is_newest_version && tree.get_unless_removed(open.instance.file)?.is_some() {
             return Ok(());
         }
         let pieces = open.draft.lock().pieces.clone();

@@ -19,8 +19,7 @@ pub struct BlockRows {
     /// Each block with its publication number, which is 0 if no file has used it yet.
     pub blocks: Vec<(i64, Block)>,
     /// The highest id that the tree has allocated. Every later block has a higher one.
-    // RENAME last_number -> last_allocated_id
-    pub last_number: i64,
+    pub last_allocated_id: i64,
 }
 
 impl BlockRows {
@@ -33,7 +32,7 @@ impl BlockRows {
             None => tables.blocks().with_ids(0..BlockId::MAX, unlimited)?,
         };
         let last_number = tables.transaction().last_number()?;
-        Ok(Self { blocks, last_number })
+        Ok(Self { blocks, last_allocated_id: last_number })
     }
 }
 
@@ -102,7 +101,7 @@ mod tests {
         let tables = on(&sql, 1, 0);
         let [used, unused] = [1, 2].map(|byte| tables.blocks().register([byte; 32], 9).unwrap().0);
         let mut file = tables.entries().insert(ROOT, b"a", FILE, b"").unwrap();
-        tables.contents().set(&mut file, &[in_block(used.id, 0)], 9).unwrap();
+        tables.contents().set_new_version(&mut file, &[in_block(used.id, 0)], 9).unwrap();
         let blocks = |after| -> Vec<_> {
             let rows = BlockRows::read(&tables, after).unwrap();
             rows.blocks.into_iter().map(|(_, block)| block).collect()

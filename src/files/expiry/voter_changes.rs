@@ -50,8 +50,7 @@ impl Retention {
     ///
     /// One of two nodes can work alone by borrowing the vote of a witness, which stores no data. Call this before the
     /// node returns that vote, because a block from that time may have reached this node only.
-    // RENAME outdate_sent_blocks -> require_resend_of_unused_blocks
-    pub async fn outdate_sent_blocks(&self) -> Result<()> {
+    pub async fn require_resend_of_unused_blocks(&self) -> Result<()> {
         if !self.context.tree.exists() {
             return Ok(());
         }

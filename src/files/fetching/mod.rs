@@ -197,7 +197,7 @@ impl Fetcher {
         let shared_blocks = &self.tree.blocks;
         shared_blocks.store.check_room()?;
         if !self.tree.databases.cluster().has_recent_quorum() {
-            return Err(FileError::stopping());
+            return Err(FileError::unavailable());
         }
         let fetches = blocks.iter().map(|block| shared_blocks.fetch(*block, self.tree.quorums()));
         for (block, result) in blocks.iter().zip(block_on(join_all(fetches))) {

@@ -74,8 +74,7 @@ impl HeldLocks {
     }
 
     /// Whether any lock that matches `which` is held, or is lost and not yet released.
-    // RENAME has_lock -> any_held_or_lost
-    pub fn has_lock(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
+    pub fn any_held_or_lost(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
         let list = self.list.lock();
         list.holders.iter().chain(&list.lost).any(|(locker, holder)| which(locker, holder))
     }

@@ -103,15 +103,13 @@ impl Leases {
     }
 
     /// Returns the local list of the locks that this node's programs have.
-    // RENAME held -> local_locks
-    pub fn held(&self) -> &Arc<HeldLocks> {
+    pub fn local_locks(&self) -> &Arc<HeldLocks> {
         &self.held
     }
 
     /// Returns an open file, unless its calls must fail with EIO. They must if another node may have taken over its
     /// lock, or if it is *fenced*: barred from ever committing its writes, as after the loss of a lock.
-    // RENAME open_unless_fenced -> unfenced_file
-    pub fn open_unless_fenced(&self, instance: FileInstance) -> Result<Arc<OpenFile>> {
+    pub fn unfenced_file(&self, instance: FileInstance) -> Result<Arc<OpenFile>> {
         // After a pause, the holder must not overwrite the work of the next one.
         if self.held.has_lapsed_lock_on(instance.file) {
             return Err(FileError::refused(
@@ -131,7 +129,7 @@ impl Leases {
 
     /// Fails like [`Self::unfenced_file`].
     pub fn check_not_fenced(&self, instance: FileInstance) -> Result<()> {
-        self.open_unless_fenced(instance).map(drop)
+        self.unfenced_file(instance).map(drop)
     }
 
     /// Commits one transaction that reconciles the locks and runs `work`. It also renews the lease if that is due, so

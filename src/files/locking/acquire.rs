@@ -89,7 +89,7 @@ impl FileLocks {
     ) -> Result<()> {
         let LockRequest { locker, thread, .. } = request;
         self.release_lock_from_earlier_mount(request).await?;
-        let present_holder = self.context.leases.held().holder(locker);
+        let present_holder = self.context.leases.local_locks().holder(locker);
         // The locker may be turning an exclusive lock into a shared one. Other readers must then find its writes.
         if request.kind == LockKind::Shared
             && let Some(present_holder) = present_holder
@@ -117,7 +117,7 @@ impl FileLocks {
         let is_from_earlier_mount = |other: &Locker, other_holder: &Holder| {
             other.file == locker.file && other_holder.is_from_earlier_mount_of(&holder)
         };
-        self.unlock(is_from_earlier_mount, thread).await
+        self.unlock_matching(is_from_earlier_mount, thread).await
     }
 
     /// Makes attempts until the lock is granted. `give_up` can only end the waits between them. For a non-blocking
@@ -160,7 +160,7 @@ impl FileLocks {
                     free_since = None;
                     // flock(2): a conversion releases the old lock before it waits for the new one.
                     if locker.is_flock {
-                        self.unlock(|other, _| *other == locker, request.thread).await?;
+                        self.unlock_matching(|other, _| *other == locker, request.thread).await?;
                     }
                     let conflict_ended = self.until_no_conflict(locker, range, kind);
                     unless_given_up(give_up.as_mut(), conflict_ended).await??;

@@ -23,7 +23,10 @@ impl FileLocks {
         let opened_versions: Vec<_> =
             open_files.iter().map(|open| open.draft.lock().state.entry.version).collect();
         let newest_entries: Vec<_> = self.context.tree.read(|tables| {
-            open_files.iter().map(|open| tables.entries().named(open.instance.file)).collect()
+            open_files
+                .iter()
+                .map(|open| tables.entries().get_unless_removed(open.instance.file))
+                .collect()
         })?;
         for ((open, opened_version), newest_entry) in
             open_files.iter().zip(opened_versions).zip(newest_entries)
@@ -101,7 +104,7 @@ fn is_opened_for(open: &Arc<OpenFile>, holder: &Holder, filter: impl Fn(&Opener)
         .draft
         .lock()
         .state
-        .users
+        .handle_details
         .openers
         .values()
         .filter(|opener| filter(opener))

@@ -86,23 +86,23 @@ impl FileLocks {
 
     /// Whether any lock that matches `which` is held on this node, or is lost and not yet released.
     pub fn has_lock(&self, which: impl Fn(&Locker, &Holder) -> bool) -> bool {
-        self.context.leases.held().has_lock(which)
+        self.context.leases.local_locks().any_held_or_lost(which)
     }
 
     /// Returns the lockers of the holders that match `which`, whether those still have their locks or not.
     pub fn lockers(&self, which: impl Fn(&Holder) -> bool) -> BTreeSet<Locker> {
-        self.context.leases.held().held_or_lost_lockers(which)
+        self.context.leases.local_locks().held_or_lost_lockers(which)
     }
 
     /// Whether this locker has a lock that is neither released nor lost.
     fn is_holding(&self, locker: Locker) -> bool {
-        self.context.leases.held().holder(locker).is_some()
+        self.context.leases.local_locks().holder(locker).is_some()
     }
 
     /// Runs `call`, the handler of a FUSE request from this thread. Each change of the tree that the handler makes
     /// fails if the thread works under a lost lock.
     pub async fn with_lost_lock_check<T>(&self, thread: u32, call: impl Future<Output = T>) -> T {
-        LockCheck { held: Arc::clone(self.context.leases.held()), thread }.during(call).await
+        LockCheck { held: Arc::clone(self.context.leases.local_locks()), thread }.during(call).await
     }
 
     /// Returns a lock that conflicts with this one, as far as this node knows (`F_GETLK`). A lock that a program here
@@ -137,7 +137,7 @@ impl FileLocks {
         let prepared = self.prepare_files(request, is_first_lock).await;
         // The program is about to get an error, so it would never release the lock.
         if prepared.is_err() && is_first_lock {
-            self.unlock(|other, _| *other == locker, thread).await?;
+            self.unlock_matching(|other, _| *other == locker, thread).await?;
         }
         prepared
     }
@@ -162,7 +162,7 @@ impl FileLocks {
         let LockRequest { locker, holder, .. } = request;
         if is_first_lock {
             let Context { tree, open_files, leases, .. } = &*self.context;
-            shared_memory::note_first_lock(tree, open_files, leases.held(), locker, holder)?;
+            shared_memory::note_first_lock(tree, open_files, leases.local_locks(), locker, holder)?;
         }
         self.refresh_files_of(locker, holder).await
     }
@@ -199,12 +199,12 @@ impl FileLocks {
 
     /// Releases a range of a locker's `fcntl` locks. If no lock would remain, it calls [`Self::unlock_matching`].
     pub async fn unlock_range(&self, locker: Locker, range: ByteRange, thread: u32) -> Result<()> {
-        let holder = self.context.leases.held().holder(locker);
+        let holder = self.context.leases.local_locks().holder(locker);
         let keeps_some = |tables: &Tables<'_>| tables.locks().has_lock_outside(locker, range);
         let holder = match holder {
             // If the tree cannot be read now, the transaction below decides.
             Some(holder) if self.context.tree.read(keeps_some).unwrap_or(true) => holder,
-            _ => return self.unlock(|other, _| *other == locker, thread).await,
+            _ => return self.unlock_matching(|other, _| *other == locker, thread).await,
         };
         self.write_back_and_publish(&[(locker, holder)], thread).await?;
         // The locker's ranges may have changed since the read above, so the transaction checks them again. Its value
@@ -225,22 +225,21 @@ impl FileLocks {
         if has_released_range {
             return Ok(());
         }
-        self.unlock(|other, _| *other == locker, thread).await
+        self.unlock_matching(|other, _| *other == locker, thread).await
     }
 
     /// Releases all locks that match `which`, and publishes what was written under them. An error means that some of
     /// that is not published yet. The locks then stay in the tree until it is, or until the lease ends.
-    // RENAME unlock -> unlock_matching
-    pub async fn unlock(
+    pub async fn unlock_matching(
         &self,
         which: impl Fn(&Locker, &Holder) -> bool,
         thread: u32,
     ) -> Result<()> {
-        let locks = self.context.leases.held().held_matching(&which);
+        let locks = self.context.leases.local_locks().held_matching(&which);
         let written_back =
             if locks.is_empty() { Ok(()) } else { self.write_back_mappings(&locks).await };
         // This changes only the local list. It also removes lost locks, which `locks` does not include.
-        self.context.leases.held().release(which);
+        self.context.leases.local_locks().release(which);
         if locks.is_empty() {
             return Ok(());
         }

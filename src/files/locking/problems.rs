@@ -25,7 +25,7 @@ impl FileLocks {
             );
             problems.push(SafetyProblem::new(ProblemKind::ProgramsUnseen, node, text));
         }
-        if let Some((_, holder)) = self.context.leases.held().lost_locks().first() {
+        if let Some((_, holder)) = self.context.leases.local_locks().lost_locks().first() {
             let pid = holder.owner();
             let who = pid.map_or_else(|| "a program".to_owned(), |pid| format!("process {pid}"));
             let text = format!("{who} on {node} has lost its lock of a file, and still runs");

@@ -86,8 +86,7 @@ impl Names {
     ///
     /// A database is deleted separately from the empty entry that it hides, and this node's tree may lag. So this first
     /// waits until the tree has caught up with any deletion at this path, or the name would show as an empty file.
-    // RENAME look_up -> find_for_kernel
-    pub async fn look_up(&self, parent: FileId, name: &[u8]) -> Result<(Found, Revision)> {
+    pub async fn find_for_kernel(&self, parent: FileId, name: &[u8]) -> Result<(Found, Revision)> {
         let databases = &self.context.tree.databases;
         loop {
             let last_deletion = databases.last_deletion();
@@ -158,14 +157,12 @@ impl Names {
     }
 
     /// Returns the row that each of these names of a directory has now. A hard link gives its own row, not its file's.
-    // RENAME entries_named -> rows_of_names
-    pub fn entries_named(&self, directory: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
+    pub fn rows_of_names(&self, directory: FileId, names: &[&[u8]]) -> Result<Vec<Option<Entry>>> {
         self.context.tree.child_rows(directory, names)
     }
 
     /// Returns the id and the mode of the file that has each of these names, following hard links.
-    // RENAME files_named -> files_of_names
-    pub fn files_named(
+    pub fn files_of_names(
         &self,
         directory: FileId,
         names: &[&[u8]],

@@ -65,7 +65,7 @@ impl Names {
             // The kernel caches names in such a directory for longer, and moves its cache along with the name. Other
             // nodes can change that name from now on, so this node holds back later changes of the tree until that
             // cache has expired.
-            self.context.tree.databases.cluster().delay_tree_for_kernel_cache();
+            self.context.tree.databases.cluster().delay_file_changes_until_cache_expires();
         }
         if let Some(file) = replaced_file {
             self.forget_drafts(file);
@@ -104,7 +104,7 @@ impl Names {
             // This fails in the directory of an application that another node runs.
             self.context
                 .tree
-                .read(|tables| self.context.tree.check_grant_of_name(tables, parent, name))?;
+                .read(|tables| self.context.tree.check_name_writable(tables, parent, name))?;
             match self.find(parent, name)? {
                 Found::Entry(entry) if is_moved => {
                     // Publish first, or other nodes would see the new name with the old content.

@@ -104,8 +104,7 @@ impl KernelView {
 
     /// Whether a program that opens the file may use the pages that the kernel has. Those of another version would show
     /// old content forever.
-    // RENAME may_be_kept -> may_keep_cached_pages
-    pub fn may_be_kept(&self) -> bool {
+    pub fn may_keep_cached_pages(&self) -> bool {
         self.has_no_pages_of_other_version && !self.has_failed_write && !self.is_behind()
     }
 }

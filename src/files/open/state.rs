@@ -70,8 +70,7 @@ pub struct DraftState {
     pub handles: BTreeMap<u64, bool>,
     /// The number of the last FUSE request that appended, so that a resent request does not append twice.
     pub last_append: u64,
-    // RENAME users -> handle_details
-    pub users: HandleDetails,
+    pub handle_details: HandleDetails,
     pub edits: Edits,
     /// The permissions to publish with the content, if a program has changed them. They then equal `entry.permissions`.
     pub new_permissions: Option<Permissions>,
@@ -136,12 +135,12 @@ impl DraftState {
     }
 
     pub fn opener_pid(&self, handle: u64) -> Option<u32> {
-        self.users.openers.get(&handle).map(|opener| opener.pid)
+        self.handle_details.openers.get(&handle).map(|opener| opener.pid)
     }
 
     /// Whether a handle is open for both reading and writing.
     pub fn has_read_write_handle(&self) -> bool {
-        self.users.openers.values().any(|opener| opener.is_read_write)
+        self.handle_details.openers.values().any(|opener| opener.is_read_write)
     }
 
     /// Whether a program may have a shared, writable memory mapping of the file, which needs a read-write handle.
@@ -154,12 +153,12 @@ impl DraftState {
     /// The main question is whether the new content may be computed from an old version (`InPlace`), or depends on none
     /// (`Rewritten`). Only content that depends on none may replace bytes that another node has changed meanwhile.
     pub fn write_pattern(&self) -> WritePattern {
-        if self.users.sharing == Sharing::StaleMemory {
+        if self.handle_details.sharing == Sharing::StaleMemory {
             // Programs on two nodes have changed the file through mappings, which cannot be kept consistent.
             return WritePattern::SharedMemory;
         }
         let rewrites =
-            |handle| self.users.openers.get(handle).is_some_and(|opener| opener.rewrites);
+            |handle| self.handle_details.openers.get(handle).is_some_and(|opener| opener.rewrites);
         let mut writers = self.handles.iter().filter(|(_, writes)| **writes);
         let all_writers_rewrite = self.has_writer() && writers.all(|(handle, _)| rewrites(handle));
         // A truncation to zero normally begins a whole new content. But a program may also read the file, truncate it
@@ -180,14 +179,14 @@ impl DraftState {
     /// Forgets all handles, because they have ended with their mount.
     pub fn forget_handles(&mut self) {
         self.handles.clear();
-        self.users.openers.clear();
-        self.users.unreported_handles.clear();
+        self.handle_details.openers.clear();
+        self.handle_details.unreported_handles.clear();
     }
 
     /// Notes that the writes went to `lost+found`, which each handle that can write has to report.
     pub fn note_lost_writes(&mut self) {
         let writers = self.handles.iter().filter(|(_, writes)| **writes);
-        self.users.unreported_handles.extend(writers.map(|(handle, _)| *handle));
+        self.handle_details.unreported_handles.extend(writers.map(|(handle, _)| *handle));
     }
 
     /// Changes the attributes in `entry`, and updates `new_permissions` if that is set.
@@ -220,7 +219,7 @@ mod tests {
             for (handle, &(may_map, rewrites)) in (0..).zip(writers) {
                 state.handles.insert(handle, true);
                 state
-                    .users
+                    .handle_details
                     .openers
                     .insert(handle, Opener { pid: 1, is_read_write: may_map, rewrites });
             }

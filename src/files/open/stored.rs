@@ -20,8 +20,17 @@ const VERSION: u8 = 2;
 
 /// Encodes a state in the newest format.
 pub fn encode(state: &DraftState) -> io::Result<Vec<u8>> {
-    let DraftState { entry, base_size, change, stage, handles, last_append, users, edits, .. } =
-        state.clone();
+    let DraftState {
+        entry,
+        base_size,
+        change,
+        stage,
+        handles,
+        last_append,
+        handle_details: users,
+        edits,
+        ..
+    } = state.clone();
     let HandleDetails { openers, path, unreported_handles, sharing } = users;
     let stored = StoredDraft {
         entry,
@@ -61,7 +70,12 @@ pub fn decode(bytes: &[u8]) -> Option<DraftState> {
         change,
         handles,
         last_append,
-        users: HandleDetails { openers, path, unreported_handles: BTreeSet::new(), sharing },
+        handle_details: HandleDetails {
+            openers,
+            path,
+            unreported_handles: BTreeSet::new(),
+            sharing,
+        },
         edits,
     };
     // Only the fact of a loss is stored, so each handle that can write has to report it again.
@@ -141,7 +155,7 @@ mod tests {
         );
         let written = encode(&state).unwrap();
         assert!(decode(&released[..released.len() - 1]).is_none() && decode(&[]).is_none());
-        assert_eq!(decode(&written).unwrap().users.path, b"f");
+        assert_eq!(decode(&written).unwrap().handle_details.path, b"f");
     }
 
     #[test]
@@ -163,7 +177,7 @@ mod tests {
             assert_eq!((state.stage, state.origin), (stage, Origin::NewName));
             assert_eq!(state.new_permissions, Some(state.entry.permissions));
             assert_eq!(
-                (&state.users.unreported_handles, &state.edits.last_range),
+                (&state.handle_details.unreported_handles, &state.edits.last_range),
                 (&[2].into(), &(1..3))
             );
             assert_eq!(encode(&state).unwrap(), [&released[..], &[VERSION, 0]].concat());
@@ -174,7 +188,10 @@ mod tests {
     #[test]
     fn the_next_daemon_knows_that_a_file_is_shared_memory() {
         let mut state = DraftState::default();
-        state.users.sharing = Sharing::StaleMemory;
-        assert_eq!(decode(&encode(&state).unwrap()).unwrap().users.sharing, Sharing::StaleMemory);
+        state.handle_details.sharing = Sharing::StaleMemory;
+        assert_eq!(
+            decode(&encode(&state).unwrap()).unwrap().handle_details.sharing,
+            Sharing::StaleMemory
+        );
     }
 }

@@ -46,7 +46,7 @@ struct PackedRange {
 /// Points a file at the blocks that were made of its ranges, without changing its version. A piece that was replaced
 /// since it was read stays as it is, and patches that came meanwhile move onto the block.
 fn replace_ranges(tables: &Tables<'_>, file: FileId, packed: &[PackedRange]) -> Result<()> {
-    if tables.entries().named(file)?.is_none() {
+    if tables.entries().get_unless_removed(file)?.is_none() {
         return Ok(());
     }
     let mut pieces = tables.entries().pieces(file)?;
@@ -128,7 +128,9 @@ impl Packer {
             let _hold = self.context.tree.holds.take();
             // A program may keep changing the file, so each batch begins with its newest pieces.
             let size_and_pieces = self.context.tree.read(|tables| {
-                let Some(entry) = tables.entries().named(file)? else { return Ok(None) };
+                let Some(entry) = tables.entries().get_unless_removed(file)? else {
+                    return Ok(None);
+                };
                 Ok(Some((entry.size, tables.entries().pieces(file)?)))
             })?;
             // A removed file counts as empty, which ends the loop.
@@ -139,7 +141,7 @@ impl Packer {
             let Some((last_range, _)) = batch.last() else { break };
             next_range = last_range + 1;
             if !self.context.tree.leads() || self.context.tree.is_stopped() {
-                return Err(FileError::stopping());
+                return Err(FileError::unavailable());
             }
             let packed = self.upload_batch(batch, size)?;
             let replace = move |tables: &Tables<'_>| replace_ranges(tables, file, &packed);
@@ -192,12 +194,15 @@ mod tests {
         let packed = [PackedRange { range: 0, old: vec![a, b], block: sent }];
         let [first, second] = [0, 1].map(|at| in_block(block.id, at));
         for (pieces, expected) in [([a, c], [first, c]), ([a, b], [first, second])] {
-            tables.contents().set(&mut file, &pieces, block.bytes).unwrap();
+            tables.contents().set_new_version(&mut file, &pieces, block.bytes).unwrap();
             replace_ranges(&tables, file.id, &packed).unwrap();
             assert_eq!(tables.entries().pieces(file.id).unwrap(), expected);
-            assert_eq!(tables.entries().named(file.id).unwrap().unwrap().version, file.version);
+            assert_eq!(
+                tables.entries().get_unless_removed(file.id).unwrap().unwrap().version,
+                file.version
+            );
         }
-        tables.contents().set(&mut file, &[a, b], block.bytes).unwrap();
+        tables.contents().set_new_version(&mut file, &[a, b], block.bytes).unwrap();
         let patch = Patch::between(&[2], &[9]);
         let id = patch_id(tables.next_number().unwrap(), b, patch.changed_len());
         let content = NewContent {

@@ -57,7 +57,7 @@ impl Publisher {
         // twice.
         let mut end = tables
             .contents()
-            .appended(draft_entry.id, draft_entry.stamp)?
+            .appended_up_to(draft_entry.id, draft_entry.stamp)?
             .unwrap_or(attempt.state.base_size);
         let is_merged = entry.version != draft_entry.version;
         if end < draft_entry.size {

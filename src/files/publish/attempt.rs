@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use super::Cause;
 use super::lateness::{is_late_at_start, is_late_in_transaction};
-use crate::choice::{Newest, PublishFacts, Trigger};
+use crate::choice::{NewestOrigin, PublishFacts, Trigger};
 use crate::open::{DraftState, OpenFile};
 use crate::open_files::OpenFiles;
 use crate::queue::ChangeKind;
@@ -69,21 +69,21 @@ impl Attempt {
     }
 
     /// Finds out who has made the newest version, and when.
-    fn origin_of(&self, newest_entry: &Entry) -> Newest {
+    fn origin_of(&self, newest_entry: &Entry) -> NewestOrigin {
         let DraftState { entry: draft_entry, edits, .. } = &self.state;
         let own_stamps = [draft_entry.stamp, stamp_of_whole_file(draft_entry.stamp)];
         let version_at_first_write = edits.seen_version;
         let last_write_ns = edits.last_ns;
         if newest_entry.version == draft_entry.version {
-            Newest::Same
+            NewestOrigin::Same
         } else if own_stamps.contains(&newest_entry.stamp) {
-            Newest::Own
+            NewestOrigin::Own
         } else if newest_entry.version <= version_at_first_write {
-            Newest::BeforeFirstWrite
+            NewestOrigin::BeforeFirstWrite
         } else if newest_entry.ctime_ns <= last_write_ns {
-            Newest::DuringWrites
+            NewestOrigin::DuringWrites
         } else {
-            Newest::AfterLastWrite
+            NewestOrigin::AfterLastWrite
         }
     }
 

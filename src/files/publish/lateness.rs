@@ -27,7 +27,7 @@ pub(super) fn is_late_at_start(open: &OpenFile, state: &DraftState, cause: Cause
     let is_from_previous_daemon = || open.draft.lock().changed_at.is_none();
     // A program that was killed while its node had no daemon closes its files only now, and nobody waits for that.
     let is_abandoned = (is_old || is_from_previous_daemon())
-        && state.users.openers.values().any(|opener| is_killed(opener.pid));
+        && state.handle_details.openers.values().any(|opener| is_killed(opener.pid));
     has_failed_before || is_abandoned || (is_old && cause == Cause::Writeback)
 }
 

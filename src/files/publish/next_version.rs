@@ -13,10 +13,10 @@ use super::attempt::Attempt;
 use super::outcome::{Outcome, Version};
 use super::set_aside::Afterwards;
 use crate::choice::{
-    Choice, Loser, Newest, PublishFacts, WritePattern, choose, choose_in_conflict,
+    Choice, Loser, NewestOrigin, PublishFacts, WritePattern, choose, choose_in_conflict,
 };
 use crate::error::Result;
-use crate::merge::{Difference, Upload};
+use crate::merge::{DraftChanges, Upload};
 use crate::tables::{Entry, HOLE, PieceId, Tables};
 
 impl Publisher {
@@ -26,7 +26,7 @@ impl Publisher {
         tables: &Tables<'_>,
         attempt: &Attempt,
         upload: &Upload,
-        difference: &Difference,
+        difference: &DraftChanges,
     ) -> Result<Outcome> {
         let state = &attempt.state;
         let set_draft_aside = |afterwards| self.set_draft_aside(tables, state, upload, afterwards);
@@ -66,7 +66,7 @@ impl Publisher {
         tables: &Tables<'_>,
         attempt: &Attempt,
         upload: &Upload,
-        difference: &Difference,
+        difference: &DraftChanges,
         newest: Version,
         facts: PublishFacts,
     ) -> Result<Option<Outcome>> {
@@ -76,7 +76,7 @@ impl Publisher {
         // if it had truncated to zero.
         let replaces_all = facts.are_both_whole() && difference.base_size == 0;
         let truncating =
-            replaces_all.then(|| Difference { truncated_to: Some(0), ..difference.clone() });
+            replaces_all.then(|| DraftChanges { truncated_to: Some(0), ..difference.clone() });
         let difference = truncating.as_ref().unwrap_or(difference);
         let merged = difference.merge(tables, upload, &their_pieces, their_entry.size)?;
         let loser_path = match choose_in_conflict(facts, merged.overlap) {
@@ -95,7 +95,7 @@ impl Publisher {
         // A program that changes the file in place may compute its next write from bytes that theirs has replaced. That
         // does not apply if "theirs" is only an earlier attempt of this same draft.
         let has_unread_changes =
-            facts.pattern == WritePattern::InPlace && facts.newest != Newest::Own;
+            facts.pattern == WritePattern::InPlace && facts.newest != NewestOrigin::Own;
         let version = store_next_version(tables, attempt, their_entry, merged.pieces, merged.size)?;
         let unread_pieces = has_unread_changes.then_some(their_pieces);
         Ok(Some(Outcome::Merged { version, unread_pieces, loser_path }))
@@ -104,7 +104,7 @@ impl Publisher {
 
 /// Gives each piece that the draft has not changed the id that it has in the file now. The leader *packs* large files in
 /// the background, which changes the ids of their pieces without changing the version, and the old ids are deleted.
-fn use_present_ids(pieces: &mut [PieceId], difference: &Difference, present_ids: &[PieceId]) {
+fn use_present_ids(pieces: &mut [PieceId], difference: &DraftChanges, present_ids: &[PieceId]) {
     let base = difference.base.iter().flatten();
     for ((id, base_id), present_id) in pieces.iter_mut().zip(base).zip(present_ids) {
         if id == base_id && *id != HOLE {
@@ -123,5 +123,5 @@ fn store_next_version(
 ) -> Result<Version> {
     entry.stamp = attempt.stamp_after(&entry);
     attempt.copy_attributes_to(&mut entry);
-    tables.contents().set(&mut entry, &pieces, size).map(|()| Version { entry, pieces })
+    tables.contents().set_new_version(&mut entry, &pieces, size).map(|()| Version { entry, pieces })
 }

@@ -15,9 +15,14 @@ impl Publisher {
     /// top of that version.
     pub async fn refresh(self: &Arc<Self>, instance: FileInstance) -> Result<()> {
         // This fails with EIO if the draft must not be published, for example because its file lock may be lost.
-        let open = self.context.leases.open_unless_fenced(instance)?;
+        let open = self.context.leases.unfenced_file(instance)?;
         let version = open.draft.lock().state.entry.version;
-        if self.context.tree.named(instance.file)?.is_some_and(|entry| entry.version > version) {
+        if self
+            .context
+            .tree
+            .get_unless_removed(instance.file)?
+            .is_some_and(|entry| entry.version > version)
+        {
             // The program has asked for the newest version, and not for this commit.
             self.publish(&open, Cause::Writeback).await?;
             let _writer = open.writer.lock().await;
@@ -40,7 +45,7 @@ impl Publisher {
             return Ok(());
         }
         let newer = self.context.tree.read(|tables| {
-            let entry = tables.entries().named(file)?;
+            let entry = tables.entries().get_unless_removed(file)?;
             let entry = entry.filter(|entry| entry.version > draft.state.entry.version);
             entry.map(|entry| Ok((entry, tables.entries().pieces(file)?))).transpose()
         })?;

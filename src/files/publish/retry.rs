@@ -34,7 +34,7 @@ impl Publisher {
     /// a full disk, may last.
     fn fence_if_it_blocks_a_lock(&self, draft: &mut Draft, error: &FileError) {
         let is_released_by_program =
-            |locker: &Locker| self.context.leases.held().holder(*locker).is_none();
+            |locker: &Locker| self.context.leases.local_locks().holder(*locker).is_none();
         if !error.is_temporary() && draft.state.edits.lock_owners.iter().any(is_released_by_program)
         {
             draft.state.stage = draft.state.stage.fenced();
@@ -50,7 +50,7 @@ impl Publisher {
         is_first_failure: bool,
     ) -> Failure {
         let file_has_name =
-            || matches!(self.context.tree.named(draft.instance().file), Ok(Some(_)));
+            || matches!(self.context.tree.get_unless_removed(draft.instance().file), Ok(Some(_)));
         if error.errno() == libc::ENOSPC && (is_first_failure || file_has_name()) {
             Failure::NoRoom
         } else {

@@ -96,7 +96,7 @@ impl Publisher {
         let is_gone = move |tables: &Tables<'_>| was_removed(&tree, tables, file, origin);
         // This node's copy of the tree may lag, so a transaction confirms the removal.
         Ok(!state.stage.is_set_aside_on_removal()
-            && self.context.tree.named(file)?.is_none()
+            && self.context.tree.get_unless_removed(file)?.is_none()
             && self.context.queue.submit(ChangeKind::Small, is_gone).await?)
     }
 
@@ -115,7 +115,9 @@ impl Publisher {
         // A draft is fenced if it is known in advance that it has to be set aside. That can happen during the attempt,
         // so this reads the draft itself, and not the attempt's snapshot.
         let is_fenced = attempt.open.draft.lock().state.stage.is_fenced();
-        let Some(entry) = tables.entries().named(attempt.state.entry.id)? else { return Ok(None) };
+        let Some(entry) = tables.entries().get_unless_removed(attempt.state.entry.id)? else {
+            return Ok(None);
+        };
         if is_fenced {
             return Ok(None);
         }
@@ -126,7 +128,8 @@ impl Publisher {
         // the file.
         let paths =
             if entry.extra_names == 0 { vec![path] } else { tables.entries().paths(&entry)? };
-        let is_granted = paths.iter().all(|path| self.context.tree.check_grant(path).is_ok());
+        let is_granted =
+            paths.iter().all(|path| self.context.tree.check_path_writable(path).is_ok());
         Ok((!is_hidden && is_granted).then_some(entry))
     }
 }

@@ -26,12 +26,12 @@ impl Publisher {
     ) -> Result<Outcome> {
         let draft_entry = &state.entry;
         let pieces = upload.store(tables)?;
-        let newest_entry = tables.entries().named(draft_entry.id)?;
+        let newest_entry = tables.entries().get_unless_removed(draft_entry.id)?;
         let is_needless = self.is_needless(tables, state, &pieces, newest_entry.as_ref())?;
         let path = if newest_entry.is_some() {
             tables.entries().path(draft_entry.id)?
         } else {
-            state.users.path.clone()
+            state.handle_details.path.clone()
         };
         if is_needless {
             return Ok(Outcome::Discarded);

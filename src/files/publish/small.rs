@@ -76,7 +76,7 @@ impl Publisher {
         let draft_entry = &attempt.state.entry;
         let is_opened_version = |entry: Entry| entry.version == draft_entry.version;
         if !change.has_patches()
-            || !self.context.tree.named(draft_entry.id)?.is_some_and(is_opened_version)
+            || !self.context.tree.get_unless_removed(draft_entry.id)?.is_some_and(is_opened_version)
         {
             return Ok(RouteResult::Declined);
         }

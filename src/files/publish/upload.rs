@@ -15,7 +15,7 @@ use super::Publisher;
 use super::attempt::Attempt;
 use super::outcome::Outcome;
 use crate::error::{FileError, Result};
-use crate::merge::Difference;
+use crate::merge::DraftChanges;
 use crate::open::{OpenFile, Origin, SentParts, WriterGuard};
 use crate::queue::ChangeKind;
 use crate::salvage::{follow_packing, salvage};
@@ -53,7 +53,7 @@ impl Publisher {
             // This also fences the draft, so the last attempt stores it in `lost+found`, and not as the next version.
             open.draft.lock().give_up_pieces(&lost)?;
             tracing::warn!(
-                path = %String::from_utf8_lossy(&state.users.path),
+                path = %String::from_utf8_lossy(&state.handle_details.path),
                 bytes = lost.len() as u64 * PIECE_BYTES,
                 "unchanged parts of a file with unreplicated writes have expired; its copy in lost+found has zeros in their place"
             );
@@ -83,7 +83,7 @@ impl Publisher {
         // What the draft has changed in its base, in case it has to be merged into a newer version.
         let difference = {
             let mut draft = attempt.open.draft.lock();
-            Difference {
+            DraftChanges {
                 base: draft.base.clone(),
                 base_copies: draft.base_copies.clone(),
                 written: draft.written()?,

@@ -67,8 +67,7 @@ impl Committer {
     }
 
     /// Returns the age of the oldest uncommitted record whose call may have returned, or `None` if there is none.
-    // RENAME age -> oldest_uncommitted_age
-    pub fn age(&self) -> Option<Duration> {
+    pub fn oldest_uncommitted_age(&self) -> Option<Duration> {
         self.uncommitted_runs().iter().filter_map(RecordRun::age).max()
     }
 
@@ -128,7 +127,7 @@ impl Committer {
         let has_loss = !are_commits_accepted || self.tree.own_records.has_loss_at(path);
         // A loss is remembered for the life of the daemon. But if this node has the right to run the application again
         // (its grant), the new processes must be able to sync.
-        let runs_here = || self.tree.check_grant(path).is_ok();
+        let runs_here = || self.tree.check_path_writable(path).is_ok();
         if has_loss && !runs_here() {
             return Err(lost_error());
         }

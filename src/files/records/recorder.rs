@@ -135,7 +135,7 @@ impl Recorder {
         let _crossing = (writers.len() > 1).then(|| Crossing::begin(&self.reservations));
         if let Some(Some(writer)) = writers.first() {
             // The kernel may keep a directory locked during this call, which limits how its wait may end.
-            let wait = VerdictWait::in_directory(&self.tree);
+            let wait = VerdictWait::while_directory_is_locked(&self.tree);
             // A record cannot be taken back, and the kernel keeps the directory locked while the call waits for it. So
             // a call that will wait first confirms that a quorum answers.
             if !self.may_write_behind(writer) {

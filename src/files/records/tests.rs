@@ -152,7 +152,7 @@ fn a_record_keeps_its_ids_on_a_tree_that_has_changed_meanwhile() {
     record(0, content(ID, (102, 104), 4, patch)).replay(&tables, 2).unwrap();
     assert_eq!(tables.pieces().read(id).unwrap(), b"old!");
     assert!(tables.blocks().is_used(block.id).unwrap());
-    let entry = tables.entries().named(ID).unwrap().unwrap();
+    let entry = tables.entries().get_unless_removed(ID).unwrap().unwrap();
     assert_eq!((entry.version, entry.ctime_ns), (104, 5));
 }
 

@@ -116,7 +116,7 @@ impl Sender {
             let copy = move || open.draft.lock().copy_overwritten(&tree);
             if let Err(error) = self.tree.block_pool.run(copy).await? {
                 // The error may name a missing block. Any other error, or the same block again, ends the loop.
-                self.tree.fetch_missing(error, &mut fetched).await?;
+                self.tree.fetch_block_or_fail(error, &mut fetched).await?;
             }
         }
         Ok(())
@@ -160,7 +160,7 @@ impl Sender {
                 if sending.len() > in_flight_max { sending.pop_front() } else { None }
             };
             let Some(mut sending) = oldest else { return Ok(()) };
-            match (&mut sending.task).await.map_err(|_| FileError::stopping())? {
+            match (&mut sending.task).await.map_err(|_| FileError::unavailable())? {
                 Ok(block) => {
                     let Draft { sent, pieces, .. } = &mut *open.draft.lock();
                     sent.add_block(&sending, block, pieces);

@@ -39,7 +39,7 @@ const SENDING_MAX: usize = 8;
 
 /// Waits for the result of [`Sender::start_block`].
 pub async fn until_sent(task: JoinHandle<Result<SentBlock>>) -> Result<SentBlock> {
-    task.await.map_err(|_| FileError::stopping())?
+    task.await.map_err(|_| FileError::unavailable())?
 }
 
 /// Sends blocks and pieces, and limits how many blocks are in memory for that.
@@ -76,7 +76,7 @@ impl Sender {
                 let read = Arc::clone(&read);
                 match this.tree.block_pool.run(move || read(&tree)).await? {
                     Ok(content) => return this.send_block(content).await,
-                    Err(error) => this.tree.fetch_missing(error, &mut fetched).await?,
+                    Err(error) => this.tree.fetch_block_or_fail(error, &mut fetched).await?,
                 }
             }
         })
@@ -124,7 +124,7 @@ impl Sender {
             .replicate((block, content, is_new), others, required_voters, retry_time, is_hopeless)
             .await?;
         // Each new set of voters in the tree gets a new version. Publishing fails if that has changed by then.
-        Ok(SentBlock { id: block.id, voter_set_id: recorded_voters.number })
+        Ok(SentBlock { id: block.id, voter_set_id: recorded_voters.version })
     }
 
     /// Postpones the expiry of those among these blocks that no file uses.

@@ -42,7 +42,7 @@ impl Sender {
                 in_flight.push_back(BlockInFlight { range, outdated: 0, is_early: false, task });
             }
             let Some(mut sending) = in_flight.pop_front() else { break };
-            let block = block_on(&mut sending.task).map_err(|_| FileError::stopping())??;
+            let block = block_on(&mut sending.task).map_err(|_| FileError::unavailable())??;
             sent.add_block(&sending, block, &pieces);
             // A long upload must keep its first blocks from expiring.
             if renewed_at.elapsed() > self.tree.expiry / 3 {

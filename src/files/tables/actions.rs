@@ -151,7 +151,7 @@ impl<'a> Actions<'a> {
                 self.entries.update(&mut Entry { stamp: *stamp, ..entry })
             }
             Action::Link { file, row, name } => {
-                let file = self.entries.named(*file)?.ok_or(Errno(libc::ENOENT))?;
+                let file = self.entries.get_unless_removed(*file)?.ok_or(Errno(libc::ENOENT))?;
                 self.entries.link(&file, *row, name.parent, &name.name).map(drop)
             }
             Action::Remove { name, expected, .. } => {

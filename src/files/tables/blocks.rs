@@ -192,7 +192,7 @@ mod tests {
         );
         assert_eq!(tables.blocks().published_after(0, 9).unwrap(), []);
         let pieces = [0, 1].map(|index| in_block(block.id, index));
-        tables.contents().set(&mut a, &pieces, block.bytes).unwrap();
+        tables.contents().set_new_version(&mut a, &pieces, block.bytes).unwrap();
         assert_eq!(
             tables.blocks().published_after(0, 9).unwrap(),
             [(tables.blocks().last_published().unwrap(), block)]
@@ -208,7 +208,10 @@ mod tests {
         assert!(is_there_at(9990) && is_there_at(10_000));
         assert!(is_there_at(10_119) && !is_there_at(10_120));
         assert_eq!(tables.blocks().totals().unwrap().bytes, 0);
-        assert!(matches!(tables.contents().set(&mut b, &pieces, 7), Err(FileError::PieceGone)));
+        assert!(matches!(
+            tables.contents().set_new_version(&mut b, &pieces, 7),
+            Err(FileError::PieceGone)
+        ));
         assert!(tables.blocks().register([7; 32], block.bytes).unwrap().0.id > block.id);
     }
 }

@@ -229,10 +229,10 @@ mod tests {
         assert_eq!(replaced(), (0, 0), "both are on their way into a file");
         tables
             .contents()
-            .set(&mut file, &[in_block(block.id, 0), piece], PIECE_BYTES + 30)
+            .set_new_version(&mut file, &[in_block(block.id, 0), piece], PIECE_BYTES + 30)
             .unwrap();
         assert_eq!(replaced(), (0, 0));
-        tables.contents().set(&mut file, &[], 0).unwrap();
+        tables.contents().set_new_version(&mut file, &[], 0).unwrap();
         assert_eq!(replaced(), (2, 39));
         tables.blocks().renew(block.id).unwrap();
         assert_eq!(replaced(), (1, 30));

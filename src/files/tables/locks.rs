@@ -333,7 +333,7 @@ impl<'a> LeaseTable<'a> {
         {
             // A removed file lies in no directory.
             if !nodes.contains(&node)
-                && (self.entries.named(file)?.is_none()
+                && (self.entries.get_unless_removed(file)?.is_none()
                     || holder_of(&self.entries.path(file)?) != Some(node))
             {
                 cov_mark::hit!(lock_needs_a_lease);

@@ -328,8 +328,8 @@ mod tests {
         let [piece, same] = [(); 2]
             .map(|()| tables.pieces().store_uploaded(&Piece::new(b"content".to_vec())).unwrap());
         assert_eq!(piece, same);
-        tables.contents().set(&mut a, &[piece, piece], PIECE_BYTES + 7).unwrap();
-        tables.contents().set(&mut b, &[piece], 7).unwrap();
+        tables.contents().set_new_version(&mut a, &[piece, piece], PIECE_BYTES + 7).unwrap();
+        tables.contents().set_new_version(&mut b, &[piece], 7).unwrap();
         let mut tidy = leader(&sql);
         let mut is_there_at = |seconds| {
             tidy(seconds);
@@ -340,7 +340,10 @@ mod tests {
         tables.entries().remove(&b, ExpectedKind::File).unwrap();
         assert!(is_there_at(9990) && is_there_at(10_000));
         assert!(is_there_at(10_119) && !is_there_at(10_120));
-        assert!(matches!(tables.contents().set(&mut c, &[piece], 7), Err(FileError::PieceGone)));
+        assert!(matches!(
+            tables.contents().set_new_version(&mut c, &[piece], 7),
+            Err(FileError::PieceGone)
+        ));
         assert_eq!(tables.unused_rows().all().unwrap(), []);
     }
 
@@ -354,20 +357,20 @@ mod tests {
         let mut file = tables.entries().insert(ROOT, b"a", FILE, b"").unwrap();
         let mut content = vec![1; 1000];
         let mut chain = vec![tables.pieces().store_uploaded(&Piece::new(content.clone())).unwrap()];
-        tables.contents().set(&mut file, &chain, 1000).unwrap();
+        tables.contents().set_new_version(&mut file, &chain, 1000).unwrap();
         for at in [0, 500, 999] {
             let base = *chain.last().unwrap();
             content[at] = 2;
             let patch = Patch::between(&tables.pieces().read(base).unwrap(), &content);
             let id = patch_id(tables.next_number().unwrap(), base, patch.changed_len());
             tables.pieces().insert_patch(id, base, &patch).unwrap();
-            tables.contents().set(&mut file, &[id], 1000).unwrap();
+            tables.contents().set_new_version(&mut file, &[id], 1000).unwrap();
             chain.push(id);
         }
         let expiry = EXPIRY.as_secs();
         [0, 2 * expiry].into_iter().for_each(&mut tidy);
         assert_eq!(tables.pieces().read(chain[3]).unwrap(), content);
-        tables.contents().set(&mut file, &[], 0).unwrap();
+        tables.contents().set_new_version(&mut file, &[], 0).unwrap();
         assert!(chain.iter().all(|id| tables.pieces().uses(*id).unwrap() == Some(0)));
         tidy(2 * expiry);
         assert_eq!(

@@ -29,8 +29,7 @@ pub struct NextVoters {
     /// It is empty until the voters change for the first time.
     pub nodes: BTreeSet<NodeId>,
     /// The version of this set, which rises with each change. A block remembers the one under which it was sent.
-    // RENAME number -> version
-    pub number: i64,
+    pub version: i64,
 }
 
 /// The columns of `block_totals` that have the [`NextVoters`].
@@ -48,7 +47,7 @@ impl<'a> VoterTable<'a> {
             self.transaction.rows("SELECT voters, voters_number FROM block_totals", [], |row| {
                 let ids = from_bytes(&row.get::<_, Vec<u8>>(0)?).into_iter();
                 let nodes = ids.map(|id| NodeId(id.cast_unsigned())).collect();
-                Ok(NextVoters { nodes, number: row.get(1)? })
+                Ok(NextVoters { nodes, version: row.get(1)? })
             })?;
         Ok(rows.pop().unwrap_or_default())
     }
@@ -56,7 +55,7 @@ impl<'a> VoterTable<'a> {
     /// Fails if the voters have changed since a block was sent under this `version`, because a quorum of the new ones
     /// may lack it.
     pub fn check(&self, version: i64) -> Result<()> {
-        if version == self.get()?.number { Ok(()) } else { Err(FileError::VotersChanged) }
+        if version == self.get()?.version { Ok(()) } else { Err(FileError::VotersChanged) }
     }
 
     /// Raises the version without changing the voters, so that all unpublished blocks have to be sent again.
@@ -84,7 +83,7 @@ mod tests {
     fn a_block_that_was_sent_during_a_loan_is_not_published_after_it() {
         let sql = tree();
         let tables = Tables::new(&sql, 1, 0);
-        let sent_with = tables.voters().get().unwrap().number;
+        let sent_with = tables.voters().get().unwrap().version;
         assert!(tables.voters().check(sent_with).is_ok());
         tables.voters().invalidate_unpublished_uploads().unwrap();
         assert!(tables.voters().check(sent_with).is_err());
@@ -96,7 +95,7 @@ mod tests {
         let tables = on(&sql, 1, 0);
         let set = |node| {
             tables.voters().set(&[NodeId(node)].into()).unwrap();
-            tables.voters().get().unwrap().number
+            tables.voters().get().unwrap().version
         };
         assert_eq!([1, 1, 2].map(set), [1, 1, 2]);
         assert_eq!(tables.voters().get().unwrap().nodes, [NodeId(2)].into());

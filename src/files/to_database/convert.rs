@@ -107,7 +107,7 @@ impl ToDatabase {
                 return Ok(None);
             }
             // This fails if the file belongs to an application that another node runs.
-            this.context.tree.check_grant_of_entry(tables, file)?;
+            this.context.tree.check_entry_writable(tables, file)?;
             // Some reasons show only during an import, which remembers them for these versions of the parts.
             let earlier_rejection =
                 || this.last_rejection.reason_for(&versions_of(&parts)).map(Rejection);

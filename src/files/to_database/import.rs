@@ -37,7 +37,7 @@ impl ToDatabase {
                 .context
                 .tree
                 .databases
-                .ordinary_files()
+                .file_conversion()
                 .import_file(name, &file)
                 .map(|()| Outcome::IsDatabase)
                 .map_err(FileError::from),
@@ -60,7 +60,7 @@ impl ToDatabase {
         path: &Path,
     ) -> Result<std::result::Result<SqliteFile, Rejection>> {
         // `job` reports the progress of the copy. The `-shm` is left out, because it is only an index of the WAL.
-        let job = self.context.tree.databases.shared().work.begin(name);
+        let job = self.context.tree.databases.shared().long_work.begin(name);
         for (suffix, entry) in PARTS.iter().zip(parts).filter(|(suffix, _)| **suffix != "-shm") {
             let Some(entry) = entry else { continue };
             // The hold keeps the content from being deleted early if another node replaces it during the copy.

@@ -22,7 +22,7 @@ impl ToDatabase {
         caller: SqliteCaller,
     ) -> Result<()> {
         let may_be_mapped = {
-            let mut openers = open.draft.lock().state.users.openers.clone().into_iter();
+            let mut openers = open.draft.lock().state.handle_details.openers.clone().into_iter();
             openers.any(|(handle, opener)| opener.is_read_write && handle != caller.handle)
         };
         if may_be_mapped {

@@ -59,7 +59,7 @@ enum Outcome {
 
 /// Returns the path of a file, or `None` if it is removed.
 fn path_of(tables: &Tables<'_>, file: FileId) -> Result<Option<Vec<u8>>> {
-    if tables.entries().named(file)?.is_none() {
+    if tables.entries().get_unless_removed(file)?.is_none() {
         return Ok(None);
     }
     tables.entries().path(file).map(Some)
@@ -114,7 +114,7 @@ impl ToDatabase {
         let Some(path) = path else { return Ok(None) };
         // In an application's directory, only the node that runs the application may change files. A reader on another
         // node uses the file as it is.
-        if self.context.tree.check_grant(&path).is_err() {
+        if self.context.tree.check_path_writable(&path).is_err() {
             return Ok(None);
         }
         let name = match name_of(&path) {
@@ -141,7 +141,11 @@ impl ToDatabase {
     /// Whether a program of this node holds a byte-range lock on the file. This node's copy of the tree may lag, but it
     /// always has the node's own locks, so a local read is enough.
     fn is_range_locked_here(&self, file: FileId) -> Result<bool> {
-        Ok(self.context.leases.held().has_lock(|locker, _| locker.file == file && !locker.is_flock)
+        Ok(self
+            .context
+            .leases
+            .local_locks()
+            .any_held_or_lost(|locker, _| locker.file == file && !locker.is_flock)
             && self.context.tree.read(|tables| use_by_locks(tables, file))? == FileUse::Used)
     }
 

@@ -128,7 +128,7 @@ fn empty_main_file(tables: &Tables<'_>, mut entry: Entry, import_ms: Option<i64>
         pin_mtime(&mut entry, import_ms);
     }
     let ctime_ns = entry.ctime_ns;
-    tables.contents().set(&mut entry, &[], 0)?;
+    tables.contents().set_new_version(&mut entry, &[], 0)?;
     tables.entries().set_ctime(entry.id, ctime_ns)?;
     Ok(())
 }

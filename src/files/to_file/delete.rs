@@ -35,7 +35,7 @@ impl ToFile {
         let tree = Arc::clone(&self.context.tree);
         let mark = move |tables: &Tables<'_>| match entry_of(&name_to_mark, tables)? {
             Some(mut entry) if !entry.is_tombstone() => {
-                tree.check_grant_of_entry(tables, entry.id)?;
+                tree.check_entry_writable(tables, entry.id)?;
                 entry.stamp = TOMBSTONE;
                 tables.entries().update(&mut entry)
             }
@@ -47,7 +47,7 @@ impl ToFile {
         let (sender, receiver) = oneshot::channel();
         let reply = Box::new(move |deleted| _ = sender.send(deleted));
         self.context.tree.databases.unlink(name, calling_thread(), reply);
-        let deleted = receiver.await.map_err(|_| FileError::stopping())?;
+        let deleted = receiver.await.map_err(|_| FileError::unavailable())?;
         deleted.map_err(|error| FileError::Errno(error.0))?;
 
         // 3. Remove the tombstone.

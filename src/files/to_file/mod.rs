@@ -101,7 +101,7 @@ impl ToFile {
 
     /// Removes a database to which nothing was committed, and uncovers the file beneath it. Returns whether it did.
     pub fn discard_empty(&self, name: &DatabaseName, except: IgnoredPrograms) -> bool {
-        self.context.tree.databases.ordinary_files().discard_empty(name, except)
+        self.context.tree.databases.file_conversion().discard_empty(name, except)
     }
 
     /// Makes ordinary files of databases. It checks all of them before it changes any. `suffixes_to_keep`, such as
@@ -114,7 +114,7 @@ impl ToFile {
     ) -> Result<()> {
         for name in names {
             // This fails if the database belongs to an application that another node runs.
-            self.context.tree.check_grant(name.as_str().as_bytes())?;
+            self.context.tree.check_path_writable(name.as_str().as_bytes())?;
             self.check_unused(name, except).await?;
             self.await_end_of_import(name).await?;
         }
@@ -173,7 +173,7 @@ impl ToFile {
         self.context
             .slow_pool
             .try_run(move || {
-                Ok(tree.databases.ordinary_files().delete_if_unchanged(
+                Ok(tree.databases.file_conversion().delete_if_unchanged(
                     &name,
                     incarnation,
                     position,
@@ -212,7 +212,7 @@ impl ToFile {
                     return Ok(None);
                 }
                 let name = &database.name;
-                tree.check_grant(name.as_str().as_bytes())?;
+                tree.check_path_writable(name.as_str().as_bytes())?;
                 let mut entry = find_or_create_main_entry(tree.defaults, tables, name)?;
                 reset_companions(tables, name, &entry, suffixes_to_keep)?;
                 // The file keeps the database's modification time.
@@ -221,7 +221,7 @@ impl ToFile {
                 // This ties that time to the database's last commit. It also tells an earlier import, which empties
                 // the entry when it is done, that this content is newer and must stay.
                 pin_mtime(&mut entry, database.committed_ms().unwrap_or_default());
-                tables.contents().set(&mut entry, &upload.store(tables)?, size)?;
+                tables.contents().set_new_version(&mut entry, &upload.store(tables)?, size)?;
                 Ok(Some(position))
             },
         ))

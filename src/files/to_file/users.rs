@@ -26,7 +26,8 @@ pub async fn find_node_with_user(
     let deadline = Instant::now() + CLOSE_TIMEOUT;
     loop {
         let (databases, name) = (Arc::clone(&tree.databases), name.clone());
-        let find_user = move || Ok(databases.ordinary_files().node_using(&name, counts, except)?);
+        let find_user =
+            move || Ok(databases.file_conversion().node_using(&name, counts, except)?);
         let user = slow_pool.try_run(find_user).await?;
         if user.is_none() || Instant::now() >= deadline {
             return Ok(user);

@@ -123,7 +123,7 @@ impl Tree {
         work: &dyn Fn(&Tables<'_>) -> Result<()>,
     ) -> Result<Proposal> {
         let fold_input = self.begin_with_pages_of_records(connection)?;
-        let (changed_keys, marks_after_commit) = self.run(connection, |tables| {
+        let (changed_keys, marks_after_commit) = self.with_tables(connection, |tables| {
             self.complete_fold(tables, &fold_input)?;
             work(tables)?;
             let marks = self.marks_for_dropping_records(tables)?;

@@ -43,7 +43,7 @@ impl Tree {
                 connection,
                 &applications,
                 sources,
-                &|connection, work| self.run(connection, work),
+                &|connection, work| self.with_tables(connection, work),
             )? {
                 return Ok(applications);
             }
@@ -56,8 +56,7 @@ impl Tree {
 
     /// Runs `work` in one SQLite transaction, whose writes stay in the connection. If there is no tree yet, `work`
     /// finds an empty one.
-    // RENAME run -> with_tables
-    pub(super) fn run<T>(
+    pub(super) fn with_tables<T>(
         &self,
         connection: &OwnConnection,
         work: impl FnOnce(&Tables<'_>) -> Result<T>,

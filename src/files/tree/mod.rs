@@ -183,7 +183,7 @@ impl Tree {
     pub fn read<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
         let read = |connection: &mut OwnConnection| {
             self.begin_with_overlay(&mut self.overlay.lock(), connection)?;
-            self.run(connection, &work)
+            self.with_tables(connection, &work)
         };
         // `off_worker` keeps the blocking work from stalling the other tasks of the async runtime.
         off_worker(|| self.with_connection(&read))
@@ -200,7 +200,7 @@ impl Tree {
 
     /// Reads only the stored tree, without the records that are not folded yet.
     pub fn read_without_overlay<T>(&self, work: impl Fn(&Tables<'_>) -> Result<T>) -> Result<T> {
-        self.with_stored_connection(|connection| self.run(connection, &work))
+        self.with_stored_connection(|connection| self.with_tables(connection, &work))
     }
 
     /// Lends `work` a connection that sees the stored tree, with an empty overlay.

@@ -72,7 +72,7 @@ impl Tree {
             let pages_before = connection.pages();
             let describe = |tables: &Tables<'_>| run_and_describe(tables, numbers.clone(), work);
             let Some(DescribedChange { value, record, changed_keys }) =
-                self.run(connection, describe)?
+                self.with_tables(connection, describe)?
             else {
                 return Ok(None);
             };

@@ -79,7 +79,7 @@ impl Files {
         // The databases can ask whether a program on this node is writing a path as an ordinary file. `to_database`,
         // the part that converts files into databases, knows that.
         let to_database = Arc::downgrade(&self.to_database);
-        self.context.tree.databases.ordinary_files().set_written_file_check(Box::new(
+        self.context.tree.databases.file_conversion().set_written_file_check(Box::new(
             move |name| {
                 to_database.upgrade().is_some_and(|to_database| to_database.is_written(name))
             },
@@ -115,7 +115,7 @@ impl Files {
         self.start_periodic(self.context.leases.period(), "files-leases", move |files| {
             let maintained = block_on(files.context.leases.maintain_leases(&mut renewals_seen));
             // Kill the programs that have lost a lock.
-            for (locker, holder) in files.context.leases.held().lost_locks() {
+            for (locker, holder) in files.context.leases.local_locks().lost_locks() {
                 end_holder(&files.context.tree, locker, holder);
             }
             maintained

@@ -69,8 +69,11 @@ impl Tree {
 
     /// If `error` says that a block is missing, fetches that block, so that the operation can be repeated. Any other
     /// error is returned. `fetched` lists the blocks that were fetched for this operation, and none is fetched twice.
-    // RENAME fetch_missing -> fetch_block_or_fail
-    pub async fn fetch_missing(&self, error: FileError, fetched: &mut Vec<BlockId>) -> Result<()> {
+    pub async fn fetch_block_or_fail(
+        &self,
+        error: FileError,
+        fetched: &mut Vec<BlockId>,
+    ) -> Result<()> {
         match error {
             FileError::Block(BlockError::Missing(block)) if !fetched.contains(&block.id) => {
                 fetched.push(block.id);
@@ -85,7 +88,7 @@ impl Tree {
         let mut fetched = Vec::new();
         loop {
             match self.read(|tables| tables.pieces().read(id)) {
-                Err(error) => block_on(self.fetch_missing(error, &mut fetched))?,
+                Err(error) => block_on(self.fetch_block_or_fail(error, &mut fetched))?,
                 piece => return piece,
             }
         }

@@ -58,8 +58,7 @@ impl<'a> VerdictWait<'a> {
 
     /// Begins the wait of a call that changes a directory, which the kernel may keep locked meanwhile. Ctrl-C does not
     /// end it, because a program would repeat the call, and fail on its own change.
-    // RENAME in_directory -> while_directory_is_locked
-    pub fn in_directory(tree: &'a Tree) -> Self {
+    pub fn while_directory_is_locked(tree: &'a Tree) -> Self {
         let timeout = tree.databases.cluster().settings().directory_timeout();
         Self::begin(tree, timeout, Interruption::Death)
     }

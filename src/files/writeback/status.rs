@@ -19,8 +19,11 @@ impl Writeback {
                 return None;
             }
             // If the tree has no path for the file, use the one that the draft remembers.
-            let path =
-                self.context.tree.path(state.entry.id).unwrap_or_else(|_| state.users.path.clone());
+            let path = self
+                .context
+                .tree
+                .path(state.entry.id)
+                .unwrap_or_else(|_| state.handle_details.path.clone());
             Some(String::from_utf8_lossy(&path).into_owned())
         };
         let old_records = self
@@ -52,7 +55,7 @@ impl Writeback {
             .map(|oldest_ns| Duration::from_nanos((now_ns() - oldest_ns).max(0).cast_unsigned()));
         // Take the oldest of the drafts, the records and the commits of databases. `None` is less than any age.
         of_drafts
-            .max(self.context.committer.age())
+            .max(self.context.committer.oldest_uncommitted_age())
             .max(self.context.tree.databases.cluster().pending().oldest_commit_age())
             .map_or(Duration::ZERO, |age| age.max(Duration::from_millis(1)))
     }

@@ -79,12 +79,14 @@ impl AddressConflict {
         node: &dyn Node,
     ) -> Result<Self, GuardError> {
         // If the status cannot be read, the state stays as it is.
-        let Ok(status_before) = node.other(&settings.name).await else { return Ok(self) };
+        let Ok(status_before) = node.application_status(&settings.name).await else {
+            return Ok(self);
+        };
         if let Some(next) = self.without_probe(demand(status_before.as_ref(), settings)) {
             return Ok(next);
         }
         let Some(rival) = address.find_lasting_conflict().await? else { return Ok(Self::Free) };
-        let Ok(status_after) = node.other(&settings.name).await else {
+        let Ok(status_after) = node.application_status(&settings.name).await else {
             return Ok(Self::TakenAtLastProbe(rival));
         };
         // `grants` counts how often the application was started on any machine.

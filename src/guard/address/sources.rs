@@ -30,9 +30,14 @@ impl Sources {
         // Docker may pass a published port on to the container, whose answers no rule here catches.
         let is_routable =
             !matches!(settings.workload, Workload::Compose { .. }) && !settings.shares_machine;
-        let ports =
-            settings.to.iter().copied().filter(|to| is_routable && to.ip().is_loopback()).collect();
-        (!settings.to.is_empty() && !settings.options.proxy_protocol).then(|| Self { ports })
+        let ports = settings
+            .app_addresses
+            .iter()
+            .copied()
+            .filter(|to| is_routable && to.ip().is_loopback())
+            .collect();
+        (!settings.app_addresses.is_empty() && !settings.options.proxy_protocol)
+            .then(|| Self { ports })
     }
 
     /// Installs the rules, and returns the sources that can be used. Call it again from time to time, because addresses

@@ -44,7 +44,7 @@ impl Project {
             Err(_) if has_no_process => return nothing_runs(),
             Err(error) => return Condition::Unknown(error.to_string()),
         };
-        containers.0.retain(Container::is_guarded);
+        containers.0.retain(Container::has_override);
         let listening = self.listening_ports(&containers, observed);
 
         let mut worst = Condition::Up;

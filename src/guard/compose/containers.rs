@@ -228,8 +228,7 @@ impl Container {
     }
 
     /// Whether it was created with the guard's override file.
-    // RENAME is_guarded -> has_override
-    pub fn is_guarded(&self) -> bool {
+    pub fn has_override(&self) -> bool {
         self.config.labels.as_ref().is_some_and(|all| all.contains_key(GUARDED_LABEL))
     }
 

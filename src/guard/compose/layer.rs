@@ -28,8 +28,7 @@ use crate::tree::{join, walk};
 use litefs_py_base::procfs::parse_mounts;
 
 /// A container is taken to be starting for this long.
-// RENAME START_TIME -> STARTUP_DURATION
-pub const START_TIME: Duration = Duration::from_secs(8);
+pub const STARTUP_DURATION: Duration = Duration::from_secs(8);
 
 /// The writable layer of one container. It can still be read when the container has stopped.
 pub struct Layer {
@@ -105,8 +104,7 @@ impl ChangedFile {
 
     /// Whether the file is neither disposable nor below a `decided` path. The user then has to decide about it, unless
     /// it is written at each start.
-    // RENAME matters -> needs_decision
-    pub fn matters(&self, decided: &[PathBuf]) -> bool {
+    pub fn needs_decision(&self, decided: &[PathBuf]) -> bool {
         !decided.iter().any(|it| self.path.starts_with(it)) && self.disposable_path().is_none()
     }
 
@@ -194,7 +192,8 @@ impl Layer {
         let has_stopped = state.finished_at.0 > state.started_at.0;
         let previous_run_end = if has_stopped { state.started_at.0 } else { state.finished_at.0 };
         let begin = created.0.max(previous_run_end);
-        let end = state.started_at.0.max(ready.unwrap_or(SystemTime::UNIX_EPOCH)) + START_TIME;
+        let end =
+            state.started_at.0.max(ready.unwrap_or(SystemTime::UNIX_EPOCH)) + STARTUP_DURATION;
         !file.is_irreplaceable()
             && file.written_at(created.0).is_some_and(|time| (begin..=end).contains(&time))
     }
@@ -203,7 +202,7 @@ impl Layer {
     pub fn is_reproducible_from_first_start(&self, file: &ChangedFile) -> bool {
         let created = self.container.created.0;
         !file.is_irreplaceable()
-            && file.written_at(created).is_some_and(|time| time <= created + START_TIME)
+            && file.written_at(created).is_some_and(|time| time <= created + STARTUP_DURATION)
     }
 
     /// The directories with data that a failover would leave behind, apart from the `decided` paths. `ready` is the
@@ -214,7 +213,7 @@ impl Layer {
         ready: SystemTime,
     ) -> io::Result<BTreeSet<PathBuf>> {
         let is_data = |file: &&ChangedFile| {
-            file.matters(decided)
+            file.needs_decision(decided)
                 && !self.is_reproducible_from_last_start(file, Some(ready))
                 && !self.is_reproducible_from_first_start(file)
         };

@@ -131,7 +131,8 @@ impl Project {
             active_only_services: settings.once.clone(),
             client_ports: client_ports(&model, settings),
             stop_timeout: model.stop_timeout(),
-            override_file: layout.override_file(|place| settings.data().join(&place.path_on_mount)),
+            override_file: layout
+                .override_file(|place| settings.app_directory().join(&place.path_on_mount)),
         };
         project.check_active_only_services(&model)?;
         if let Some(command) = &settings.release_command {
@@ -285,7 +286,7 @@ impl Project {
     /// Removes the stopped containers whose network `docker network prune` has taken, so that Compose makes both anew.
     pub async fn remove_containers_without_network(&self) -> Result<(), GuardError> {
         let ProjectContainers(all) = self.all_containers().await?;
-        for container in all.iter().filter(|one| one.is_guarded() && !one.is_running()) {
+        for container in all.iter().filter(|one| one.has_override() && !one.is_running()) {
             if container.has_removed_network(&self.docker).await? {
                 tracing::info!(
                     "removing the container {}, whose network is gone",
@@ -307,7 +308,7 @@ impl Project {
 /// `settings.to` has the addresses of the option `--to`, which name the published ports.
 fn client_ports(model: &Model, settings: &Settings) -> BTreeMap<String, BTreeSet<u16>> {
     let is_target = |published: &&Published| {
-        let is_to = |port: Port| settings.to.iter().any(|to| to.port() == port.number);
+        let is_to = |port: Port| settings.app_addresses.iter().any(|to| to.port() == port.number);
         settings.every_machine
             && published.protocol == Protocol::Tcp
             && published.port().is_some_and(is_to)

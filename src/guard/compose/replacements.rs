@@ -112,14 +112,14 @@ fn refuse_running(replacements: &[Container]) -> Finding {
 /// Decides about replacements with unchanged images, of which only guarded ones are adopted.
 fn judge_same_images(mut replacements: Vec<Container>) -> Finding {
     if let Some(unguarded) =
-        replacements.iter().find(|container| !container.is_guarded() && container.is_running())
+        replacements.iter().find(|container| !container.has_override() && container.is_running())
     {
         return Finding::Refused(format!(
             "Compose has started {} without the guard",
             unguarded.service()
         ));
     }
-    replacements.retain(Container::is_guarded);
+    replacements.retain(Container::has_override);
     adoption_of(replacements)
 }
 
@@ -138,7 +138,7 @@ async fn record_or_refuse_images(
     replacements: Vec<Container>,
     other_images: Images,
 ) -> Result<Finding, GuardError> {
-    let data_directory = settings.data();
+    let data_directory = settings.app_directory();
     let record_unless_older = move || match images::first_older(&other_images, &data_directory) {
         Some(service) => Ok(Some(service.clone())),
         None => images::record(&other_images, &data_directory).map(|()| None),

@@ -199,7 +199,7 @@ impl ProjectContainers {
             let mut to_replicate = layout
                 .moved
                 .iter()
-                .filter(|volume| volume.service == name && !container.is_guarded());
+                .filter(|volume| volume.service == name && !container.has_override());
             let why = if let Some(volume) = to_replicate
                 .find(|volume| has_other_source(&volume.origin, &volume.entry.target.path()))
             {

@@ -24,7 +24,7 @@ impl Project {
     /// The containers that were created without the override. Fails if they are those of another project.
     pub(super) async fn unguarded(&self) -> Result<Vec<Container>, GuardError> {
         let mut all = containers::list(&self.docker, "project", &self.name).await?;
-        all.retain(|one| !one.is_guarded());
+        all.retain(|one| !one.has_override());
         let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let is_own = |path: &Path| self.directories().any(|own| real(own) == real(path));
         match all.iter().map(Container::project_directory).find(|path| !is_own(path)) {

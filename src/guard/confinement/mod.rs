@@ -171,7 +171,7 @@ impl Confinement {
         let watched_directories =
             settings.mode.adopted().into_iter().flat_map(|observed| observed.watched.clone());
         Self::To(Writable {
-            replicated: bind_targets.chain([settings.data()]).collect(),
+            replicated: bind_targets.chain([settings.app_directory()]).collect(),
             local: settings.path_choices.local.clone(),
             common: temporary_files_and_logs
                 .chain([settings.mount.clone()])

@@ -123,8 +123,11 @@ async fn fixed_rules(
     ports: BTreeSet<Port>,
 ) -> io::Result<Rules> {
     // The guard's own ports stay open, because it holds their clients back by itself.
-    let mut rules =
-        Rules { guard_ports: settings.listen.clone(), closed_ports: ports, ..Rules::default() };
+    let mut rules = Rules {
+        guard_ports: settings.listen_addresses.clone(),
+        closed_ports: ports,
+        ..Rules::default()
+    };
     if payload.project().is_some() {
         // Docker's proxy may still reach the containers.
         let docker = blocking::run(|| Ok(ControlGroup::for_docker())).await?;
@@ -201,7 +204,7 @@ impl Firewall {
     async fn wanted_rules(&self) -> io::Result<Rules> {
         let mut rules = self.rules.clone();
         rules.blocks_outbound = self.blocked == BlockedTraffic::InboundAndOutbound;
-        if let Some((project, (model, _))) = self.payload.planned_project() {
+        if let Some((project, (model, _))) = self.payload.project_with_layout() {
             rules.containers = Addresses::for_project(project, &model.config).await?;
             // A network that is shared with other projects needs a second table, of the family `bridge`. The flag is never
             // cleared, because once that table exists, it has to be kept up to date, and removed in the end.

@@ -49,7 +49,7 @@ use super::settings::Settings;
 use firewall::Firewall;
 
 pub use firewall::{BlockedTraffic, remove_leftover_tables as remove_firewall};
-pub use unix_sockets::{outside_socket, shared_socket};
+pub use unix_sockets::{connection_to_other_program, listener_open_to_others};
 pub use waiting_starts::await_firewall;
 
 /// How often the firewall is adapted to the processes and containers of an application that is on trial.
@@ -59,7 +59,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 /// those that `litefs-py app add` has observed when it took the application over.
 fn ports_on_machine(settings: &Settings, payload: &Payload) -> BTreeSet<Port> {
     let mut ports: BTreeSet<_> = settings
-        .to
+        .app_addresses
         .iter()
         .map(|address| Port::new(address.ip(), address.port(), Protocol::Tcp))
         .collect();
@@ -68,7 +68,7 @@ fn ports_on_machine(settings: &Settings, payload: &Payload) -> BTreeSet<Port> {
     let Some((model, _)) = payload.compose_layout.as_deref() else {
         // A clone, which is a copy of an application for tests, listens in a network of its own. On the machine, the
         // observed ports belong to its original.
-        let is_clone = payload.mode.origin().is_some();
+        let is_clone = payload.mode.clone_spec().is_some();
         if !is_clone {
             ports.extend(observed.iter().flat_map(|observed| observed.ports.values().flatten()));
         }
@@ -85,8 +85,7 @@ fn ports_on_machine(settings: &Settings, payload: &Payload) -> BTreeSet<Port> {
 
 /// Why this machine cannot keep all clients from the application during a trial. Returns `None` if it can. `payload` is
 /// the command, the systemd units or the Compose project, and `observed` has the ports that it was seen to use.
-// RENAME obstacle -> obstacle_to_trial
-pub fn obstacle(
+pub fn obstacle_to_trial(
     settings: &Settings,
     payload: &Payload,
     observed: Option<&Observed>,
@@ -97,9 +96,9 @@ pub fn obstacle(
         .into_iter()
         .flat_map(|(model, _)| model.config.services.values());
     // An application without a port may get its work in some way that no firewall covers.
-    let has_ports = settings.address.is_some()
+    let has_ports = settings.floating_address.is_some()
         || matches!(settings.health.probe, Probe::Url(_))
-        || !settings.to.is_empty()
+        || !settings.app_addresses.is_empty()
         || services.any(|service| !service.ports.is_empty())
         || observed.is_some_and(|observed| !observed.port_numbers().is_empty());
     if has_ports { obstacle_to_closing(settings, payload) } else { Some("no port of it is known") }
@@ -143,7 +142,7 @@ impl ClosedPorts {
         // The present listeners of a command or a service are closed by number too, because the firewall may not
         // recognise them by their control group. A command shares the guard's group, which `Firewall::install` may change,
         // and a socket stays in the group in which it was made.
-        let is_clone = payload.mode.origin().is_some();
+        let is_clone = payload.mode.clone_spec().is_some();
         if payload.project().is_none() && !is_clone {
             let payload = Arc::clone(payload);
             let find_listeners =
@@ -194,9 +193,9 @@ impl ClosedPorts {
         // Look for a Unix socket on which other users can reach the application, or on which it reaches another program.
         let payload = Arc::clone(&self.payload);
         blocking::run(move || {
-            if let Some(path) = shared_socket(&payload) {
+            if let Some(path) = listener_open_to_others(&payload) {
                 Err(io::Error::other(format!("it listens on {}", path.display())))
-            } else if let Some(path) = outside_socket(&payload.processes()) {
+            } else if let Some(path) = connection_to_other_program(&payload.processes()) {
                 Err(io::Error::other(format!("it has connected to {}", path.display())))
             } else {
                 Ok(())
@@ -250,12 +249,12 @@ impl ClientDetector {
     /// Whether a detector is enough for these settings: the whole cluster is on one machine, and the guard has ports of
     /// its own for the clients.
     pub fn is_enough_for(settings: &Settings) -> bool {
-        settings.shares_machine && !settings.listen.is_empty()
+        settings.shares_machine && !settings.listen_addresses.is_empty()
     }
 
     /// Begins to watch the ports on which the application listens (`--to`).
     pub fn begin(settings: &Settings) -> io::Result<Self> {
-        let ports = settings.to.iter().map(SocketAddr::port).collect();
+        let ports = settings.app_addresses.iter().map(SocketAddr::port).collect();
         let mut detector =
             Self { ports, before_start: BTreeSet::new(), last_scan: BTreeSet::new() };
         detector.before_start = detector.clients()?;

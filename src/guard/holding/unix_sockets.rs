@@ -37,8 +37,7 @@ const SYSTEM_SOCKET_DIRECTORIES: [&str; 7] = [
 ];
 
 /// The path of a Unix socket on which the application listens, and to which other users may connect, if there is one.
-// RENAME shared_socket -> listener_open_to_others
-pub fn shared_socket(payload: &Payload) -> Option<PathBuf> {
+pub fn listener_open_to_others(payload: &Payload) -> Option<PathBuf> {
     // The sockets of a Compose project's containers are in their own file systems.
     if payload.project().is_some() {
         return None;
@@ -80,8 +79,7 @@ fn name_of(address: SocketAddrAny) -> Option<PathBuf> {
 
 /// The name of another program's Unix socket to which these processes have a connection, such as that of a queue, if
 /// there is one. `/proc` does not name the peer of a socket, so the sockets are copied and asked.
-// RENAME outside_socket -> connection_to_other_program
-pub fn outside_socket(pids: &[u32]) -> Option<PathBuf> {
+pub fn connection_to_other_program(pids: &[u32]) -> Option<PathBuf> {
     let (mut listening, mut connected) = (BTreeSet::new(), BTreeSet::new());
     for socket in pids.iter().copied().filter_map(copy_sockets).flatten() {
         if socket_acceptconn(&socket) == Ok(true) {
@@ -109,7 +107,7 @@ mod tests {
         let mut command = Command::new("sleep");
         let mut child =
             command.arg("60").stdin(first.into()).stdout(second.into()).spawn().unwrap();
-        let found = outside_socket(&[child.id()]);
+        let found = connection_to_other_program(&[child.id()]);
         child.kill().unwrap();
         child.wait().unwrap();
         found

@@ -108,7 +108,7 @@ impl GapSearch {
         is_empty.then(|| {
             format!(
                 "its directory {} stays empty; see where it keeps its data",
-                inspector.settings.data().display()
+                inspector.settings.app_directory().display()
             )
         })
     }
@@ -189,10 +189,10 @@ fn lacks_data(settings: &Settings, payload: &Payload) -> bool {
         app_version::RECORD_FILE,
         programs::RECORD_FILE,
     ]
-    .map(|name| settings.data().join(name));
+    .map(|name| settings.app_directory().join(name));
     // An empty directory is expected if the application has no paths to replicate (`places`), and the user was told so
     // when adding it (`may_lack_data`). But a command without such paths (`is_plain`) writes to the directory directly.
     let is_stateless =
         payload.mode.policy().may_lack_data && payload.places.is_empty() && !payload.is_plain();
-    !is_stateless && !has_files(&settings.data(), &guards_own_files)
+    !is_stateless && !has_files(&settings.app_directory(), &guards_own_files)
 }

@@ -37,6 +37,6 @@ pub(super) fn compare_software(
     // Only a systemd service has packages and configuration files to compare.
     let Some((local, recorded)) = payload.software() else { return Ok(None) };
     let Some(observed) = payload.mode.observation() else { return Ok(None) };
-    local.check_versions(&recorded, &settings.data())?;
+    local.check_versions(&recorded, &settings.app_directory())?;
     local.check_settings(&recorded, observed)
 }

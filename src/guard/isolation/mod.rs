@@ -125,7 +125,8 @@ pub fn prepare(settings: &Settings) -> io::Result<()> {
         sealed_tree.mount(hidden_mount, &[])?;
     }
     // Only a service or a command has a view.
-    let (Some(origin), Some(view)) = (settings.mode.origin(), View::from_settings(settings)) else {
+    let (Some(origin), Some(view)) = (settings.mode.clone_spec(), View::from_settings(settings))
+    else {
         return Ok(());
     };
     view.prepare()?;
@@ -154,10 +155,15 @@ fn unshare(outbound: Outbound) -> io::Result<()> {
 impl Isolation {
     /// Returns `None` unless the application is a clone.
     pub(crate) fn from_settings(settings: &Settings) -> Option<Self> {
-        let origin = settings.mode.origin()?;
+        let origin = settings.mode.clone_spec()?;
         let is_command = matches!(settings.workload, Workload::Command(_));
         Some(Self {
-            bridges: settings.to.iter().copied().zip(origin.ports.iter().cloned()).collect(),
+            bridges: settings
+                .app_addresses
+                .iter()
+                .copied()
+                .zip(origin.ports.iter().cloned())
+                .collect(),
             namespaces: match View::from_settings(settings) {
                 Some(view) if is_command => Some((view, origin.outbound)),
                 _ => None,

@@ -80,7 +80,7 @@ impl SealedTree {
     /// in three cases: the application is no clone, the clone may connect outwards, or it is a command. A command's tree is
     /// made inside its own mount namespace.
     pub fn from_settings(settings: &Settings) -> Option<Self> {
-        let clone_spec = settings.mode.origin()?;
+        let clone_spec = settings.mode.clone_spec()?;
         let is_blocked = clone_spec.outbound == Outbound::Blocked;
         let is_command = matches!(settings.workload, Workload::Command(_));
         (is_blocked && !is_command).then(|| Self::for_application(&settings.name))

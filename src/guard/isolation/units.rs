@@ -56,8 +56,7 @@ pub fn name_of_clone(application: &str, original: &Unit) -> Unit {
 }
 
 /// Fails for a service that cannot be cloned.
-// RENAME check -> check_clonable
-pub fn check(original: &Unit) -> Result<(), GuardError> {
+pub fn check_clonable(original: &Unit) -> Result<(), GuardError> {
     let properties = original.show("LoadState,DynamicUser,RootDirectory,RootImage");
     let properties = properties.map_err(|error| original.failure(error.to_string()))?;
     let why = if properties.get("LoadState") != "loaded" {
@@ -186,13 +185,13 @@ fn unit_file_text(
 /// Writes the units of a cloned service. It does nothing for any other application.
 pub fn install(settings: &Settings) -> Result<(), GuardError> {
     let (Some(origin), Workload::Units { units, .. }, Some(view)) =
-        (settings.mode.origin(), &settings.workload, View::from_settings(settings))
+        (settings.mode.clone_spec(), &settings.workload, View::from_settings(settings))
     else {
         return Ok(());
     };
     // `origin.units` are the original's services, and `units` are the clone's, in the same order.
     for (original, unit) in origin.units.iter().zip(units.all()) {
-        check(original)?;
+        check_clonable(original)?;
         let write_and_load = || {
             let tree = SealedTree::for_application(&settings.name);
             let text = unit_file_text(original, &units.main, &view, &tree)?;

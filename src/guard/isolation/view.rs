@@ -114,7 +114,7 @@ impl View {
     /// The view for these settings. Returns `None` unless they are those of a cloned command or service.
     pub fn from_settings(settings: &Settings) -> Option<Self> {
         // Only a clone has a spec, which names its original and has the clone's own `outbound` setting.
-        let spec = settings.mode.origin()?;
+        let spec = settings.mode.clone_spec()?;
         if matches!(settings.workload, Workload::Compose { .. }) {
             return None;
         }
@@ -128,7 +128,7 @@ impl View {
         }
 
         // Each path of `--replicate` shows the matching subdirectory of the clone's directory on the mount.
-        let clone_directory = settings.data();
+        let clone_directory = settings.app_directory();
         for path in &settings.path_choices.replicate {
             view.binds.insert(
                 path.clone(),

@@ -35,7 +35,7 @@ impl Monitor<'_> {
 
     /// Asks systemd or Docker about the instance. If they say that it serves clients, it also runs the health check.
     async fn condition_and_probe(&self, stage: Stage) -> Condition {
-        let Settings { health, to, options, .. } = &**self.settings;
+        let Settings { health, app_addresses: to, options, .. } = &**self.settings;
         let condition = match self.payload.condition(self.query(stage)).await {
             // A ready instance is not failed only because systemd or Docker does not answer.
             Condition::Unknown(_) if !stage.awaits_readiness() => Condition::Up,

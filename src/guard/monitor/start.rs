@@ -121,7 +121,7 @@ impl Monitor<'_> {
             .is_some_and(|observed| observed.ports.values().any(|ports| !ports.is_empty()));
         // `Probe::Port` is the default, and tries the first address of `--to`.
         matches!(self.settings.health.probe, Probe::Port)
-            && self.settings.to.is_empty()
+            && self.settings.app_addresses.is_empty()
             && self.payload.port(self.settings).is_none()
             && !has_observed_ports
     }

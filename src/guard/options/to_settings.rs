@@ -20,7 +20,9 @@ use crate::places::{Choices, normalize};
 use crate::release_command::ReleaseCommand;
 use crate::settings::{Settings, Workload};
 use crate::systemd::Units;
-use litefs_py_base::applications::{ApplicationOptions, OptionFault, check_guard, is_valid_name};
+use litefs_py_base::applications::{
+    ApplicationOptions, OptionFault, check_registration, is_valid_name,
+};
 use litefs_py_config::Config;
 
 // These are the defaults. The help of the options states them too.
@@ -274,7 +276,7 @@ impl Options {
             proxy_protocol: self.proxy_protocol,
             keep_running: self.keep_running,
         };
-        check_guard(name, &options, self.app_version.as_deref()).map_err(from_fault)?;
+        check_registration(name, &options, self.app_version.as_deref()).map_err(from_fault)?;
         self.check_combination(name).map_err(from_fault)?;
         self.check_every_machine().map_err(from_fault)?;
         let probe = match self.health.as_deref().map(str::parse::<HealthUrl>) {
@@ -305,13 +307,13 @@ impl Options {
                 ..Choices::default()
             },
             user: self.user.clone(),
-            with: self.with.clone(),
+            partners: self.with.clone(),
             mode: Mode::ByHand,
             installation: None,
             shares_machine: false,
-            listen,
-            to,
-            address: self.address,
+            listen_addresses: listen,
+            app_addresses: to,
+            floating_address: self.address,
             interface: self.interface.clone(),
             health: HealthSettings {
                 probe,

@@ -120,8 +120,7 @@ impl Payload {
 
     /// The Compose project with its [`Self::compose_layout`]. Returns `None` for other kinds, and for a payload that
     /// was read from its file.
-    // RENAME planned_project -> project_with_layout
-    pub fn planned_project(&self) -> Option<(&Project, &(Model, Layout))> {
+    pub fn project_with_layout(&self) -> Option<(&Project, &(Model, Layout))> {
         self.project().zip(self.compose_layout.as_deref())
     }
 
@@ -136,14 +135,14 @@ impl Payload {
     /// What each machine needs to have according to a project's Compose files, such as devices. It is empty for other
     /// kinds.
     pub fn needs_of_compose_files(&self, settings: &Settings) -> Vec<Need> {
-        let Some((project, (model, layout))) = self.planned_project() else {
+        let Some((project, (model, layout))) = self.project_with_layout() else {
             return Vec::new();
         };
         needs_of(
             model,
             layout,
             &project.directories().collect::<Vec<_>>(),
-            settings.address.map(|floating| floating.ip),
+            settings.floating_address.map(|floating| floating.ip),
         )
     }
 
@@ -178,9 +177,10 @@ impl Payload {
     /// The TCP port at which clients reach the application from other machines, if one is known.
     pub fn port(&self, settings: &Settings) -> Option<u16> {
         // The guard's own port, which it forwards to the application.
-        let forwarded = settings.listen.first();
+        let forwarded = settings.listen_addresses.first();
         // With a floating IP address and no --listen, clients connect to the application's own port.
-        let direct = if settings.address.is_some() { settings.to.first() } else { None };
+        let direct =
+            if settings.floating_address.is_some() { settings.app_addresses.first() } else { None };
         let published_by_compose =
             self.compose_layout.as_deref().and_then(|(model, _)| model.likely_web_port());
         forwarded.or(direct).map(std::net::SocketAddr::port).or(published_by_compose)

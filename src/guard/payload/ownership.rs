@@ -32,7 +32,7 @@ impl Payload {
         }
         // This renumbers the owners by the record, or writes the first record.
         if let Some(observed) = self.observation_with_owners() {
-            owners::adopt(data, observed, &[])?;
+            owners::renumber_owners(data, observed, &[])?;
         }
         self.give_to_command_user(data)
     }
@@ -48,9 +48,9 @@ impl Payload {
     fn give_to_command_user(&self, data: &Path) -> io::Result<()> {
         let Some(user) = self.other_user() else { return Ok(()) };
         if self.is_plain() {
-            return owners::give(data, user.uid, user.gid);
+            return owners::chown_tree(data, user.uid, user.gid);
         }
         let mut places = self.places.iter().map(|place| data.join(&place.path_on_mount));
-        places.try_for_each(|top| owners::give(&top, user.uid, user.gid))
+        places.try_for_each(|top| owners::chown_tree(&top, user.uid, user.gid))
     }
 }

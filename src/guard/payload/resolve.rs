@@ -47,7 +47,7 @@ impl Payload {
                         return Err(units.main.failure(why.to_owned()));
                     }
                 }
-                (PayloadKind::Units(units.clone()), units.user())
+                (PayloadKind::Units(units.clone()), units.main_user())
             }
             Workload::Compose { invocation, original_file } => {
                 // A project's places are its volumes, which its `layout` has already, so the steps below do not apply.
@@ -96,7 +96,7 @@ impl Payload {
             takeover_directory: takeover_directory(settings),
             is_clone: settings.mode.is_clone(),
             sealed_tree: SealedTree::from_settings(settings),
-            data: settings.data(),
+            data: settings.app_directory(),
             compose_layout: None,
         }
     }
@@ -147,7 +147,7 @@ fn user_of_command(settings: &Settings) -> Result<User, GuardError> {
     if names_places(settings) {
         return Ok(user);
     }
-    let data = settings.data();
+    let data = settings.app_directory();
     match data.ancestors().skip(1).find(|parent| parent.exists() && !user.can_search(parent)) {
         Some(forbidden) => Err(GuardError::Input(format!(
             "the user {name} cannot enter {}, which has its directory; put it into the group of mount.group, or give --replicate",

@@ -18,8 +18,8 @@ pub(super) fn first_report(
         every_machine: settings.every_machine,
         version: settings.version.clone(),
         // The addresses on which the application itself listens (`--to`): the first one, and all others.
-        to: settings.to.first().map(ToString::to_string),
-        further_to: settings.to.iter().skip(1).map(ToString::to_string).collect(),
+        to: settings.app_addresses.first().map(ToString::to_string),
+        further_to: settings.app_addresses.iter().skip(1).map(ToString::to_string).collect(),
         port: None,
         sources: None,
         // Only `Running` keeps renewing an inherited grant. `Unknown` neither renews nor releases a grant.

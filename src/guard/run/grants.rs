@@ -64,7 +64,8 @@ impl Guard {
     /// Only then can a failed update be rolled back with its data, without losing a client's writes.
     fn report_whether_ports_can_close(&self, payload: &Payload) {
         let can_close_ports =
-            holding::obstacle(&self.settings, payload, payload.mode.observation()).is_none();
+            holding::obstacle_to_trial(&self.settings, payload, payload.mode.observation())
+                .is_none();
         self.heartbeat.update_findings(|findings| findings.can_close_ports = can_close_ports);
     }
 

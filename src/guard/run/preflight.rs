@@ -35,15 +35,15 @@ pub async fn find_payload(settings: &Settings, node: &dyn Node) -> Result<Payloa
     // The places are the application's directories that are kept on the mount. Each has to have been copied there, and
     // not by an `app add` that was interrupted.
     if !payload.places.is_empty() {
-        check_complete(&settings.data())?;
+        check_complete(&settings.app_directory())?;
     }
-    payload.places.iter().try_for_each(|place| place.check_copied(&settings.data()))?;
+    payload.places.iter().try_for_each(|place| place.check_copied(&settings.app_directory()))?;
     Ok(payload)
 }
 
 /// The floating address of the application, if it has one. Fails if this process could not manage it.
 pub fn floating_address(settings: &Settings) -> Result<Option<FloatingAddress>, GuardError> {
-    let Some(spec) = settings.address else { return Ok(None) };
+    let Some(spec) = settings.floating_address else { return Ok(None) };
     FloatingAddress::new(spec, settings.interface.as_deref()).map(Some)
 }
 
@@ -68,7 +68,7 @@ pub async fn check_port_and_address_free(
             checked => checked?,
         }
     }
-    match first_accepting(&settings.to).await {
+    match first_accepting(&settings.app_addresses).await {
         Some(busy_address) if !has_run().await => Err(GuardError::TargetInUse(busy_address)),
         _ => Ok(()),
     }

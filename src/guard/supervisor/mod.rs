@@ -225,7 +225,9 @@ impl Supervisor<'_> {
         // If the application's port still answers, some process has survived, and the user gets a warning. A Compose
         // project is not checked, because Docker's proxy closes its port only some time after the container's end.
         if self.payload.project().is_none() {
-            self.heartbeat.surviving_port.send_replace(first_accepting(&self.settings.to).await);
+            self.heartbeat
+                .surviving_port
+                .send_replace(first_accepting(&self.settings.app_addresses).await);
         }
     }
 

@@ -70,7 +70,7 @@ impl Supervisor<'_> {
     /// Waits until the *partners*, the applications of `--with`, run on this machine. This one depends on them, and could
     /// not reach them elsewhere. The wait for each ends after the start timeout.
     async fn until_partners_run(&self) {
-        for name in &self.settings.with {
+        for name in &self.settings.partners {
             let began = Instant::now();
             while began.elapsed() < self.settings.start_timeout
                 && self.is_partner_awaited(name).await
@@ -82,7 +82,7 @@ impl Supervisor<'_> {
 
     /// Whether this partner does not run here yet, but may soon.
     async fn is_partner_awaited(&self, name: &str) -> bool {
-        match self.heartbeat.node.other(name).await {
+        match self.heartbeat.node.application_status(name).await {
             Ok(Some(partner)) => match partner.state {
                 ApplicationState::Running => partner.node.as_ref() != Some(&self.settings.node),
                 ApplicationState::Stopped | ApplicationState::Failed => false,
@@ -97,7 +97,7 @@ impl Supervisor<'_> {
 
     /// Fails if another program has one of the application's ports, because clients would be forwarded to that program.
     async fn check_ports_free(&self) -> Result<(), GrantEnd> {
-        match first_accepting(&self.settings.to).await {
+        match first_accepting(&self.settings.app_addresses).await {
             Some(busy_address) => {
                 Err(GrantEnd::Failed(GuardError::TargetInUse(busy_address).to_string()))
             }

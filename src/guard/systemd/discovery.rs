@@ -36,8 +36,7 @@ fn parse_timespan(text: &str) -> Duration {
 
 impl Units {
     /// The user of the main service. Returns `None` if systemd makes one up for each start.
-    // RENAME user -> main_user
-    pub fn user(&self) -> Option<User> {
+    pub fn main_user(&self) -> Option<User> {
         let properties = self.main.show("User,DynamicUser").ok()?;
         if properties.get("DynamicUser") == "yes" {
             return None;
@@ -48,8 +47,7 @@ impl Units {
     }
 
     /// The users that the services name.
-    // RENAME users -> named_users
-    pub fn users(&self) -> Vec<User> {
+    pub fn named_users(&self) -> Vec<User> {
         let names =
             self.all().filter_map(|unit| Some(unit.show("User").ok()?.get("User").to_owned()));
         let names: BTreeSet<_> = names.filter(|name| !name.is_empty()).collect();

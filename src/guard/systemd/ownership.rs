@@ -46,6 +46,6 @@ impl Units {
             let is_new = entries.all(|entry| entry.file_name() == HOST_DIRECTORY);
             return if is_new { chown(directory, Some(uid), Some(gid)) } else { Ok(()) };
         }
-        owners::give(directory, uid, gid)
+        owners::chown_tree(directory, uid, gid)
     }
 }

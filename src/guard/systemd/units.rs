@@ -127,7 +127,7 @@ impl Units {
     pub fn enabling_command(&self) -> io::Result<String> {
         let mut names: BTreeSet<_> =
             self.names_to_start()?.into_iter().map(str::to_owned).collect();
-        names.extend(self.starters()?);
+        names.extend(self.boot_starters()?);
         // Backslashes in names are doubled for the shell. The sockets come first, for the same reason as in `start`.
         let mut words: Vec<_> = names.iter().map(|name| name.replace('\\', "\\\\")).collect();
         words.sort_by_key(|name| name.rsplit('.').next() != Some("socket"));
@@ -193,8 +193,7 @@ impl Units {
     }
 
     /// The enabled units that make these start at boot, one for each.
-    // RENAME starters -> boot_starters
-    pub fn starters(&self) -> io::Result<BTreeSet<String>> {
+    pub fn boot_starters(&self) -> io::Result<BTreeSet<String>> {
         let starters = self.all().map(Unit::boot_starter).collect::<io::Result<Vec<_>>>()?;
         Ok(starters.into_iter().flatten().map(|starter| starter.0).collect())
     }

@@ -50,7 +50,7 @@ pub(super) async fn run_release_command(
         PayloadKind::Command(_) => {}
         PayloadKind::Units(units) => {
             let why = "a release command cannot run as a DynamicUser";
-            launch.user = Some(units.user().ok_or_else(|| io::Error::other(why))?.name);
+            launch.user = Some(units.main_user().ok_or_else(|| io::Error::other(why))?.name);
             units.main.apply_environment(&mut child)?;
         }
         PayloadKind::Compose(project) => {

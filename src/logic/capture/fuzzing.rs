@@ -161,9 +161,9 @@ pub fn wal(bytes: &[u8]) {
                 let spilled = is_spilled(&after, transaction.last_frame);
                 assert!(seen || spilled, "withheld, and not a commit");
                 assert!(transaction.first_frame <= transaction.last_frame);
-                assert!(transaction.latest.is_sorted_by(|a, b| a.0 < b.0));
-                for (page, frame) in &transaction.latest {
-                    assert!(*page <= transaction.pages && *page != lock_page(512));
+                assert!(transaction.latest_frames.is_sorted_by(|a, b| a.0 < b.0));
+                for (page, frame) in &transaction.latest_frames {
+                    assert!(*page <= transaction.database_pages && *page != lock_page(512));
                     assert!((transaction.first_frame..=transaction.last_frame).contains(frame));
                 }
             }
@@ -179,8 +179,7 @@ fn operation(kind: u8, small: u8, offset: u16, data: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the seeds for [`wal`].
-// RENAME wals -> wal_seeds
-pub fn wals() -> Vec<Vec<u8>> {
+pub fn wal_seeds() -> Vec<Vec<u8>> {
     vec![
         [
             operation(NEW_HEADER, 4, 0, &[]),
@@ -224,8 +223,7 @@ pub fn journal(bytes: &[u8]) {
 }
 
 /// Returns the seeds for [`journal`]: one transaction that removes its journal, and one that zeroes the header.
-// RENAME journals -> journal_seeds
-pub fn journals() -> Vec<Vec<u8>> {
+pub fn journal_seeds() -> Vec<Vec<u8>> {
     let header = crate::sqlite::JournalHeader {
         records: Some(1),
         nonce: 77,

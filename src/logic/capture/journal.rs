@@ -46,8 +46,7 @@ pub enum Refusal {
     )]
     SecondTransaction,
     #[error("the write ends beyond the maximum size of a database")]
-    // RENAME TooFar -> BeyondMaxSize
-    TooFar,
+    BeyondMaxSize,
 }
 
 /// What an operation on the database or its journal means.
@@ -136,7 +135,7 @@ impl JournalCapture {
         let Some(end) =
             offset.checked_add(data.len() as u64).filter(|end| i64::try_from(*end).is_ok())
         else {
-            return JournalEvent::Refuse(Refusal::TooFar);
+            return JournalEvent::Refuse(Refusal::BeyondMaxSize);
         };
         if data.is_empty() {
             return JournalEvent::Pass;
@@ -249,7 +248,7 @@ impl JournalCapture {
         let mut dirty = Vec::new();
         for range in self.dirty.iter() {
             let (Ok(first), Ok(last)) = (page_of(range.start), page_of(range.end - 1)) else {
-                return JournalEvent::Refuse(Refusal::TooFar);
+                return JournalEvent::Refuse(Refusal::BeyondMaxSize);
             };
             // A range may begin in the page in which the previous one ended. That page is not listed twice.
             let first = dirty.last().map_or(first, |previous: &u32| first.max(previous + 1));

@@ -53,14 +53,12 @@ pub struct WalTransaction {
     /// The page size in bytes.
     pub page_size: u32,
     /// The size of the database after the transaction, in pages.
-    // RENAME pages -> database_pages
-    pub pages: u32,
+    pub database_pages: u32,
     pub first_frame: u32,
     pub last_frame: u32,
     /// The pairs of each changed page and the last frame that holds it, in ascending order of pages. Pages beyond the
     /// new size and the lock page are left out.
-    // RENAME latest -> latest_frames
-    pub latest: Vec<(u32, u32)>,
+    pub latest_frames: Vec<(u32, u32)>,
     /// The end of the WAL after the transaction.
     pub tip: WalTip,
 }
@@ -118,8 +116,7 @@ impl WalCapture {
     /// Begins a further capture within the same hold, for a writer with `locking_mode=EXCLUSIVE`, which does not unlock
     /// between transactions. [`Self::set_exclusive_writer`] is not carried over: the caller repeats it before each write.
     #[must_use]
-    // RENAME next -> for_next_transaction
-    pub fn next(&self) -> Self {
+    pub fn for_next_transaction(&self) -> Self {
         Self {
             unverified: self.unverified.for_next_transaction(),
             ..Self::begin(self.committed_end)
@@ -134,8 +131,7 @@ impl WalCapture {
     }
 
     /// Returns the end of the committed frames and their padding, or `None` if the WAL has no valid header yet.
-    // RENAME tip -> committed_end
-    pub fn tip(&self) -> Option<WalTip> {
+    pub fn committed_end(&self) -> Option<WalTip> {
         self.committed_end
     }
 
@@ -383,10 +379,10 @@ impl WalCapture {
         self.commit_frame = Some(commit_frame);
         let transaction = WalTransaction {
             page_size: chain_end.page_size,
-            pages: size_in_pages,
+            database_pages: size_in_pages,
             first_frame: base.frame.saturating_add(1),
             last_frame: chain_end.frame,
-            latest: last_frame_by_page,
+            latest_frames: last_frame_by_page,
             tip: chain_end,
         };
         FoundCommit { transaction, commit_frame }

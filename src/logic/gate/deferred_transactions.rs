@@ -136,7 +136,7 @@ impl Gate {
             let deadline = hold.since + HOLD_TIME_MAX;
             self.deferred_transactions.readers.push(WaitingRequest { id, request, deadline });
             let time = deadline.saturating_sub(now);
-            step.effects.push(Effect::After { time, event: Event::TimeIsUp { id } });
+            step.effects.push(Effect::After { time, event: Event::RequestTimerFired { id } });
         } else {
             // This is the ordinary path, which grants the lock unless another one conflicts with it.
             self.try_or_wait(id, request, step);

@@ -35,11 +35,9 @@ pub enum Event {
     Unlock(LockRequest),
     /// The caller could not carry out [`Effect::BeginWrite`], so the write lock is taken back. The caller answers the
     /// lock request itself.
-    // RENAME WriteFailed -> BeginWriteFailed
-    WriteFailed(LockRequest),
+    BeginWriteFailed(LockRequest),
     /// The timer of a waiting request has fired.
-    // RENAME TimeIsUp -> RequestTimerFired
-    TimeIsUp { id: RequestId },
+    RequestTimerFired { id: RequestId },
     /// A writer is about to ask for the write lock, so the cluster lock should be requested ahead of it. The daemon sends
     /// this before a transaction of its own. The gate also sets a timer for it if a program retries only once a second,
     /// because the node would not keep the lock from one retry to the next.
@@ -72,8 +70,7 @@ pub enum Event {
     /// The transaction is in the log and in this node's files.
     Committed { incarnation: Incarnation, index: u64 },
     /// The transaction will not be committed.
-    // RENAME Refused -> CommitRefused
-    Refused,
+    CommitRefused,
     /// The writer's COMMIT has failed before its verdict, so the transaction may still be committed.
     FailedBeforeVerdict,
     /// The verdict has arrived after [`Self::FailedBeforeVerdict`]. If the transaction was accepted, it is applied like
@@ -90,8 +87,7 @@ pub enum Event {
     // Write-behind
     /// The writer's transaction, which ends with this frame, has become a pending commit.
     /// [`Gate::may_become_pending`] has allowed that.
-    // RENAME Pending -> CommitPending
-    Pending { last_frame: u32 },
+    CommitPending { last_frame: u32 },
     /// The writer syncs the WAL, and so waits for the verdict on its pending commit.
     WriterSyncs,
     /// The entry `index` has committed the pending commits up to this frame.
@@ -103,8 +99,7 @@ pub enum Event {
 
     // Other nodes
     /// Another node has committed a transaction, which has to be applied here.
-    // RENAME Queued -> RemoteTransaction
-    Queued(Queued),
+    RemoteTransaction(Queued),
     /// After [`Effect::Apply`], the transaction of entry `index` has been written to the files.
     TransactionApplied { incarnation: Incarnation, index: u64 },
     /// A Raft snapshot as of entry `index` has been written to the files.
@@ -136,8 +131,8 @@ impl Gate {
         match event {
             Event::Lock { id, request } => self.lock(id, request, step),
             Event::Unlock(request) => self.unlock(request, step),
-            Event::WriteFailed(request) => self.on_begin_write_failed(request),
-            Event::TimeIsUp { id } => self.on_request_timer(id, step),
+            Event::BeginWriteFailed(request) => self.on_begin_write_failed(request),
+            Event::RequestTimerFired { id } => self.on_request_timer(id, step),
             Event::WriterExpected => self.on_writer_expected(step),
             Event::Checkpointed { id, request } => self.on_checkpointed(id, request, step),
             Event::DaemonUnlock { slot, file, range } => {
@@ -159,13 +154,13 @@ impl Gate {
             Event::NothingChanged => self.on_nothing_changed(step),
             Event::Committed { incarnation, index } => self.on_committed(incarnation, index, step),
             // A late verdict finds a writer whose COMMIT has failed already. So for that writer, even an acceptance is a failure.
-            Event::Refused | Event::LateVerdict => self.on_refused_or_late_verdict(step),
+            Event::CommitRefused | Event::LateVerdict => self.on_refused_or_late_verdict(step),
             Event::FailedBeforeVerdict => self.on_failed_before_verdict(step),
             Event::ChangesHidden => self.on_changes_hidden(step),
             Event::ChangesRemoved => self.on_changes_removed(step),
             Event::WritesAgain => self.write_again(step),
 
-            Event::Pending { last_frame } => self.add_pending_commit(last_frame, step),
+            Event::CommitPending { last_frame } => self.add_pending_commit(last_frame, step),
             Event::WriterSyncs => self.on_writer_syncs(),
             Event::TailCommitted { last_frame, index } => {
                 self.on_tail_committed(last_frame, index, step);
@@ -173,7 +168,7 @@ impl Gate {
             Event::TailRefused => self.on_tail_refused(step),
             Event::TailUndone => self.on_tail_undone(step),
 
-            Event::Queued(queued) => self.enqueue(queued, step),
+            Event::RemoteTransaction(queued) => self.enqueue(queued, step),
             Event::TransactionApplied { incarnation, index } => {
                 self.on_applied(incarnation, index, step);
             }

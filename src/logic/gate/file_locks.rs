@@ -142,8 +142,7 @@ impl FileLocks {
 
     /// Returns the owner's pid if it holds SHARED on the database although it has not opened the wal-index, which would
     /// show as a lock on DMS.
-    // RENAME reader_without_index -> pid_if_reading_without_index
-    pub fn reader_without_index(&self, owner: Owner) -> Option<u32> {
+    pub fn pid_if_reading_without_index(&self, owner: Owner) -> Option<u32> {
         let mut database_locks = self.database.locks_of(LockOwner::App(owner));
         let pid = database_locks.find(|held| covers(held.range, locks::SHARED_FIRST))?.pid;
         // With open file description locks, one process has a different owner for each file, so compare pids too. The
@@ -154,8 +153,7 @@ impl FileLocks {
     }
 
     /// Whether this application holds any lock on `file`.
-    // RENAME has_any -> holds_any_lock
-    pub fn has_any(&self, file: LockFile, owner: Owner) -> bool {
+    pub fn holds_any_lock(&self, file: LockFile, owner: Owner) -> bool {
         self.table(file).locks_of(LockOwner::App(owner)).next().is_some()
     }
 

@@ -22,7 +22,7 @@ impl Gate {
 
     /// Ends the replay and gives applications access to the database.
     pub fn serve(&mut self, mode: Mode) {
-        self.hold_index_open(mode);
+        self.keep_wal_index_open(mode);
         self.stage = LifeStage::Serving;
     }
 
@@ -71,8 +71,7 @@ impl Gate {
 
     /// Takes the daemon's permanent lock on the wal-index, unless an exclusive lock is in the way. With that lock, no
     /// application is the last user of the database, so none removes the WAL when it closes.
-    // RENAME hold_index_open -> keep_wal_index_open
-    pub fn hold_index_open(&mut self, mode: Mode) {
+    pub fn keep_wal_index_open(&mut self, mode: Mode) {
         if mode == Mode::Wal && !self.keeps_wal_index_open {
             self.keeps_wal_index_open = self.locks.lock_dms_shared();
         }

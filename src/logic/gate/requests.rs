@@ -101,7 +101,7 @@ impl Gate {
             request,
             deadline: step.conditions.now + time,
         });
-        step.effects.push(Effect::After { time, event: Event::TimeIsUp { id } });
+        step.effects.push(Effect::After { time, event: Event::RequestTimerFired { id } });
     }
 
     /// Retries the requests that wait for a lock of the daemon, in the order of their arrival.

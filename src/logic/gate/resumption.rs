@@ -19,7 +19,7 @@ impl Gate {
 
     /// Starts the daemon's own jobs that have waited for a lock. They go before the applications' requests.
     fn start_daemon_jobs(&mut self, step: &mut Step<'_>) {
-        self.hold_index_open(step.conditions.mode);
+        self.keep_wal_index_open(step.conditions.mode);
         // This removes commits from the WAL that the Raft log has refused.
         self.undo_refused_tail_if_free(step);
         // With its rollback journal, a new database could serve the waiting requests only one at a time.

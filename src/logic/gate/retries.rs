@@ -60,7 +60,7 @@ impl Gate {
         // A delayed program must hold no lock for which others wait. On the database file that means none at all. In WAL
         // mode, a refused writer still has its read lock, and is harmless only once it unlocks that.
         let blocks_nobody = match request.file {
-            LockFile::Database => !self.locks.has_any(LockFile::Database, owner),
+            LockFile::Database => !self.locks.holds_any_lock(LockFile::Database, owner),
             LockFile::Shm => is_unlock,
         };
         if !blocks_nobody {

@@ -77,8 +77,7 @@ pub struct Queued {
     pub incarnation: Incarnation,
     /// The transaction number and checksum of the database after this transaction.
     #[serde(rename = "new")]
-    // RENAME new -> position_after
-    pub new: Position,
+    pub position_after: Position,
     /// The page size in bytes.
     pub page_size: u32,
     /// The changed pages, or a reference to them.

@@ -71,10 +71,10 @@ fn queued(index: u64) -> Event {
     let payload = Payload::Inline(bytes::Bytes::from_static(b"ltx"));
     let entry = EntryId { term: 1, index };
     let new = Position::EMPTY;
-    Event::Queued(Queued {
+    Event::RemoteTransaction(Queued {
         entry,
         incarnation: LIFE,
-        new,
+        position_after: new,
         page_size: PAGE_SIZE,
         payload,
         since: Duration::ZERO,
@@ -104,7 +104,7 @@ fn the_gate_survives_serialisation() {
 #[test]
 fn the_lock_of_a_killed_application_is_free_when_its_transaction_is_refused() {
     for mode in [Mode::Wal, Mode::Rollback] {
-        for event in [Event::NothingChanged, Event::Refused] {
+        for event in [Event::NothingChanged, Event::CommitRefused] {
             let mut gate = written(mode);
             gate.step(&at(mode), Event::CommitPoint);
             gate.step(&at(mode), Event::Unlock(write_lock(1, mode, LockKind::Unlock)));
@@ -188,10 +188,13 @@ fn a_request_is_answered_when_its_time_is_up() {
     gate.serve(Mode::Wal);
     let request = write_lock(1, Mode::Wal, LockKind::Exclusive);
     gate.step(&at(Mode::Wal), Event::Lock { id: ID, request });
-    let early = gate.step(&at(Mode::Wal), Event::TimeIsUp { id: ID });
+    let early = gate.step(&at(Mode::Wal), Event::RequestTimerFired { id: ID });
     assert_eq!(early, [], "a timer of an earlier wait");
     let late = Conditions { now: at(Mode::Wal).lock_wait, ..at(Mode::Wal) };
-    assert_eq!(answers(&gate.step(&late, Event::TimeIsUp { id: ID })), [Answer::NotInTime]);
+    assert_eq!(
+        answers(&gate.step(&late, Event::RequestTimerFired { id: ID })),
+        [Answer::NotInTime]
+    );
 }
 
 /// bounded-answer: a program retries while another node has the lock. The lock arrives between two of its requests.
@@ -204,7 +207,7 @@ fn a_program_that_waits_for_another_node_keeps_its_turn() {
         |owner| Event::Lock { id: ID, request: write_lock(owner, Mode::Wal, LockKind::Exclusive) };
     for ms in (0..=600).step_by(100) {
         gate.step(&at_ms(ms), lock(1));
-        let refused = gate.step(&at_ms(ms + 50), Event::TimeIsUp { id: ID });
+        let refused = gate.step(&at_ms(ms + 50), Event::RequestTimerFired { id: ID });
         assert_eq!(answers(&refused), [Answer::NotInTime]);
     }
     gate.step(&at_ms(660), Event::ClusterLockGranted { ticket: TICKET, term: 1, index: 1 });
@@ -292,7 +295,7 @@ fn ending_the_wal_waits_for_the_daemons_checkpoint() {
     assert!(gate.lock_for_daemon(slot, file, range, LockKind::Shared));
     assert_eq!(answers(&gate.step(&at(Mode::Wal), Event::Lock { id: ID, request })), []);
     let later = Conditions { now: Duration::from_secs(2), ..at(Mode::Wal) };
-    assert_eq!(answers(&gate.step(&later, Event::TimeIsUp { id: ID })), []);
+    assert_eq!(answers(&gate.step(&later, Event::RequestTimerFired { id: ID })), []);
     let done = gate.step(&later, Event::DaemonUnlock { slot, file, range });
     assert_eq!(answers(&done), [Answer::Granted]);
 }
@@ -314,7 +317,7 @@ fn ending_the_wal_does_not_wait_for_a_reader_of_the_daemon() {
 fn exclusive_use_is_doomed_by_another_nodes_commit_between_two_transactions() {
     let mut gate = written_alone();
     gate.step(&at(Mode::Wal), Event::CommitPoint);
-    gate.step(&at(Mode::Wal), Event::Refused);
+    gate.step(&at(Mode::Wal), Event::CommitRefused);
     assert!(gate.hold.is_some_and(|hold| hold.phase == Phase::Writing), "it writes over it");
     gate.step(&at(Mode::Wal), Event::CommitPoint);
     gate.step(&at(Mode::Wal), Event::Committed { incarnation: LIFE, index: 2 });
@@ -471,7 +474,7 @@ fn readers_that_a_rollback_journal_keeps_out_join_the_queue() {
 fn with_tail() -> Gate {
     let mut gate = written(Mode::Wal);
     assert!(gate.may_become_pending());
-    gate.step(&at(Mode::Wal), Event::Pending { last_frame: 3 });
+    gate.step(&at(Mode::Wal), Event::CommitPending { last_frame: 3 });
     gate
 }
 
@@ -591,7 +594,7 @@ fn a_reader_waits_only_briefly_and_only_a_few_times_in_a_row() {
     let mut gate = after_two_refusals(false);
     let answered = [4, 5, 6, 7].map(|ms| answers(&gate.step(&at_ms(ms), read_mark(4))).len());
     assert_eq!(answered, [0, 0, 0, 1]);
-    let late = gate.step(&at_ms(100), Event::TimeIsUp { id: RequestId(4) });
+    let late = gate.step(&at_ms(100), Event::RequestTimerFired { id: RequestId(4) });
     assert_eq!(answers(&late), [Answer::Granted; 3]);
     assert_eq!(answers(&gate.step(&at_ms(101), read_mark(5))), [Answer::Granted]);
 }
@@ -601,7 +604,7 @@ fn a_reader_waits_only_briefly_and_only_a_few_times_in_a_row() {
 fn a_recalled_lock_stays_until_the_pending_commits_have_their_verdict() {
     let release = Effect::ReleaseClusterLock { ticket: TICKET, term: 1 };
     let mut gate = written(Mode::Wal);
-    gate.step(&at_ms(1), Event::Pending { last_frame: 3 });
+    gate.step(&at_ms(1), Event::CommitPending { last_frame: 3 });
     gate.step(&at_ms(1), Event::Unlock(write_lock(1, Mode::Wal, LockKind::Unlock)));
     assert!(
         !gate

@@ -136,7 +136,7 @@ impl Gate {
         }
         // The node may have the cluster lock already, and lack only some entries of the log.
         self.wake_when_log_applied(step);
-        step.effects.push(Effect::After { time, event: Event::TimeIsUp { id } });
+        step.effects.push(Effect::After { time, event: Event::RequestTimerFired { id } });
         self.request_cluster_lock(step);
     }
 

@@ -24,7 +24,7 @@ fn a_bundle_has_the_newest_frame_of_each_page_of_each_database() {
     pending.add_commit(&name("b"), frames(2, 1), START);
     pending.add_commit(&name("a"), frames(3, 2), START);
     pending.add_commit(&name("a"), frames(2, 3), START);
-    let bundle = pending.send(START).unwrap();
+    let bundle = pending.mark_sent(START).unwrap();
     assert_eq!(bundle.databases[&name("a")].latest, [(2, 3), (3, 2)].into());
     assert_eq!(bundle.databases[&name("a")].tip.frame, 3);
     assert_eq!(bundle.bytes, 3 * PAGE_BYTES);
@@ -36,30 +36,30 @@ fn pending_commits_are_bounded_in_age_and_size() {
     assert!(!pending.admits(BYTES_MAX + 1, BYTES_MAX, START));
     pending.add_commit(&name("a"), frames(2, 1), START);
     assert!(!pending.admits(BYTES_MAX, BYTES_MAX, START));
-    pending.send(START);
+    pending.mark_sent(START);
     assert!(pending.admits(BYTES_MAX, BYTES_MAX, AGE_MAX / 2));
     assert!(!pending.admits(PAGE_BYTES, BYTES_MAX, AGE_MAX));
-    pending.accept(START);
+    pending.note_accepted(START);
     assert!(pending.admits(PAGE_BYTES, BYTES_MAX, AGE_MAX));
 }
 
 #[test]
 fn a_bundle_is_sent_at_once_only_if_somebody_waits_for_it() {
     let mut pending = Pending::default();
-    pending.add_record();
+    pending.note_file_change();
     pending.add_commit(&name("a"), frames(2, 1), START);
     assert_eq!(pending.note_waiter(1, Waiter::Response), None);
     assert_eq!(pending.bundle_due_at(BYTES_MAX), Some(SEND_DELAY));
     assert_eq!(pending.note_waiter(2, Waiter::Response), Some(2));
     assert_eq!(pending.bundle_due_at(BYTES_MAX), Some(Duration::ZERO));
-    pending.send(START);
+    pending.mark_sent(START);
     pending.add_commit(&name("a"), frames(2, 2), START);
     assert_eq!(
         (pending.note_waiter(2, Waiter::Response), pending.bundle_due_at(BYTES_MAX)),
         (Some(2), None)
     );
-    pending.accept(START);
-    assert_eq!(pending.progress().changes_safe_up_to, 2);
+    pending.note_accepted(START);
+    assert_eq!(pending.progress().changes_settled_up_to, 2);
     assert_eq!(pending.bundle_due_at(BYTES_MAX), Some(SEND_DELAY));
 }
 
@@ -76,9 +76,9 @@ fn on_slow_disks_an_answer_waits_for_the_commits_of_the_other_clients() {
     for millis in [0, 0, 0] {
         commit(&mut pending, millis);
     }
-    pending.send(at(0));
+    pending.mark_sent(at(0));
     commit(&mut pending, 1);
-    pending.accept(at(8));
+    pending.note_accepted(at(8));
     assert_eq!(
         pending.bundle_due_at(BYTES_MAX),
         Some(at(10)),
@@ -93,8 +93,8 @@ fn on_slow_disks_an_answer_waits_for_the_commits_of_the_other_clients() {
     commit(&mut pending, 15);
     assert_eq!(commit(&mut pending, 15), Some(at(8)), "all five are here");
 
-    pending.send(at(15));
-    pending.accept(at(23));
+    pending.mark_sent(at(15));
+    pending.note_accepted(at(23));
     assert_eq!(commit(&mut pending, 24), Some(at(24)), "five at this pace take too long");
 }
 
@@ -103,13 +103,16 @@ fn an_abandoned_bundle_is_sent_again_with_the_later_commits() {
     let mut pending = Pending::resume(7, 5);
     pending.add_sent_commit(&name("a"), frames(2, 1), START);
     pending.add_commit(&name("a"), frames(3, 2), START);
-    assert!(pending.send(START).is_none());
-    pending.abandon();
-    assert_eq!(pending.send(START).unwrap().databases[&name("a")].latest, [(2, 1), (3, 2)].into());
-    pending.accept(START);
+    assert!(pending.mark_sent(START).is_none());
+    pending.note_abandoned();
+    assert_eq!(
+        pending.mark_sent(START).unwrap().databases[&name("a")].latest,
+        [(2, 1), (3, 2)].into()
+    );
+    pending.note_accepted(START);
     assert_eq!(
         pending.progress(),
-        Progress { commits_safe_up_to: 9, changes_safe_up_to: 9, ..Progress::default() }
+        Progress { commits_settled_up_to: 9, changes_settled_up_to: 9, ..Progress::default() }
     );
 }
 
@@ -117,8 +120,8 @@ fn an_abandoned_bundle_is_sent_again_with_the_later_commits() {
 fn the_bundle_of_the_previous_daemon_settles_no_record() {
     let mut pending = Pending::resume(7, 5);
     pending.add_sent_commit(&name("a"), frames(2, 1), START);
-    pending.accept(START);
-    assert_eq!(pending.progress().changes_safe_up_to, 5);
+    pending.note_accepted(START);
+    assert_eq!(pending.progress().changes_settled_up_to, 5);
 }
 
 fn records(last_number: i64, age: Option<Duration>) -> UncommittedRecords {
@@ -147,9 +150,9 @@ fn records_behind_a_pending_commit_hurry_its_bundle_and_never_travel_alone() {
     pending.note_record_waiter(7);
     assert!(!pending.may_send_records());
     assert_eq!(pending.bundle_due_at(BYTES_MAX), Some(START));
-    pending.send(START);
+    pending.mark_sent(START);
     assert!(!pending.may_send_records());
-    pending.accept(START);
+    pending.note_accepted(START);
     pending.note_records_decided(7);
     pending.add_commit(&name("a"), frames(2, 2), START);
     assert_eq!(pending.bundle_due_at(BYTES_MAX), Some(SEND_DELAY));

@@ -66,8 +66,7 @@ fn follow(mut tip: WalTip, mut frames: &[u8]) {
 }
 
 /// Returns the seeds for [`wal`]: a valid WAL with one frame, and bytes from which one is built.
-// RENAME wals -> wal_seeds
-pub fn wals() -> Vec<Vec<u8>> {
+pub fn wal_seeds() -> Vec<Vec<u8>> {
     let salts = Salts([1, 2, 3, 4, 5, 6, 7, 8]);
     let header = WalHeader { big_endian: false, page_size: 512, sequence: 7, salts };
     let page = [9; 512];
@@ -107,8 +106,7 @@ pub fn journal(bytes: &[u8]) {
 }
 
 /// Returns the seeds for [`journal`]: a header, and a super-journal record.
-// RENAME journals -> journal_seeds
-pub fn journals() -> Vec<Vec<u8>> {
+pub fn journal_seeds() -> Vec<Vec<u8>> {
     let header = JournalHeader {
         records: Some(1),
         nonce: 77,
@@ -135,8 +133,7 @@ pub fn header(bytes: &[u8]) {
 }
 
 /// Returns the seed for [`header`].
-// RENAME headers -> header_seeds
-pub fn headers() -> Vec<Vec<u8>> {
+pub fn header_seeds() -> Vec<Vec<u8>> {
     let mut bytes = database_header::MAGIC.to_vec();
     bytes.extend([16, 0, 2, 2, 0, 64, 32, 32, 0, 0, 0, 1, 0, 0, 0, 5]);
     bytes.resize(database_header::SIZE, 0);
@@ -227,8 +224,7 @@ pub fn index(bytes: &[u8]) {
 }
 
 /// Returns the seed for [`index`]: a valid header.
-// RENAME indexes -> index_seeds
-pub fn indexes() -> Vec<Vec<u8>> {
+pub fn index_seeds() -> Vec<Vec<u8>> {
     let memory = Memory(RefCell::new(vec![0; REGIONS * REGION_SIZE]));
     let header = IndexHeader {
         change: 3,

@@ -15,7 +15,7 @@ impl Call<'_> {
             .tree
             .open_files
             .instance_of(&entry, |instance| self.is_bound_to_database(instance))?;
-        Ok((instance, self.tree.attributes.stat_of(instance, Some(entry))?))
+        Ok((instance, self.tree.attributes.stat_with_entry(instance, Some(entry))?))
     }
 
     /// Returns the instance and the attributes that the kernel gets for an entry that it has looked up or created.

@@ -150,7 +150,8 @@ impl Call<'_> {
                 made => break made?,
             }
             // Another node has created the name first, and without `O_EXCL` the program has to get that file.
-            let (found, _revision) = self.tree.names.look_up(directory, name.as_bytes()).await?;
+            let (found, _revision) =
+                self.tree.names.find_for_kernel(directory, name.as_bytes()).await?;
             match found {
                 // The name is gone again, so try to create it anew.
                 Found::Nothing => {}

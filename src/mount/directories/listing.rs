@@ -91,7 +91,7 @@ impl TreeDirectory {
         };
         let candidates: Vec<_> = entries.iter_mut().filter(may_be_in_tree).collect();
         let names: Vec<_> = candidates.iter().map(|entry| entry.name.as_bytes()).collect();
-        let tree_files = self.shared.inodes.tree.names.files_named(self.id, &names)?;
+        let tree_files = self.shared.inodes.tree.names.files_of_names(self.id, &names)?;
         for (entry, tree_file) in candidates.into_iter().zip(tree_files) {
             if let Some((id, mode)) = tree_file {
                 entry.inode = st_ino_of(id);
@@ -237,7 +237,7 @@ impl Call<'_> {
         // There is one `Option` for each name. If the tree cannot be read now, there are none, and all names are listed
         // without attributes.
         let mut tree_entries =
-            self.tree.names.entries_named(directory, &names).unwrap_or_default().into_iter();
+            self.tree.names.rows_of_names(directory, &names).unwrap_or_default().into_iter();
         for (listed, next_offset) in &entries {
             let tree_entry = tree_entries.next().flatten();
             let cacheable =

@@ -150,14 +150,14 @@ impl Call<'_> {
     /// Releases the `fcntl` locks of a process that has closed the file.
     pub async fn unlock_owner(&self, file: FileId, owner: LockOwner) -> Result<()> {
         let locker = Locker { file, is_flock: false, owner: owner.0.cast_signed() };
-        self.tree.locks.unlock(|other, _| *other == locker, self.request.thread).await
+        self.tree.locks.unlock_matching(|other, _| *other == locker, self.request.thread).await
     }
 
     /// Releases the locks of a handle that the last process has closed.
     pub async fn unlock_handle(&self, handle: FileHandle) -> Result<()> {
         self.tree
             .locks
-            .unlock(|_, holder| holder.handle == Some(handle.0), self.request.thread)
+            .unlock_matching(|_, holder| holder.handle == Some(handle.0), self.request.thread)
             .await
     }
 }

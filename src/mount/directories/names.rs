@@ -62,13 +62,14 @@ impl Call<'_> {
         self.tree.await_announced(Subject::Name(directory, name.as_bytes())).await;
         // `revision` identifies the state of the tree that was searched. The time for which the kernel may cache the
         // result depends on whether that is still current.
-        let (mut found, mut revision) = self.tree.names.look_up(directory, name.as_bytes()).await?;
+        let (mut found, mut revision) =
+            self.tree.names.find_for_kernel(directory, name.as_bytes()).await?;
         // A change of a file with hard links is announced under only one of its names, so wait for the file itself.
         if let Found::Entry(entry) = &found
             && entry.extra_names > 0
         {
             self.tree.await_announced(Subject::Entry(entry.id)).await;
-            (found, revision) = self.tree.names.look_up(directory, name.as_bytes()).await?;
+            (found, revision) = self.tree.names.find_for_kernel(directory, name.as_bytes()).await?;
         }
         match found {
             Found::Database(name) => self

@@ -52,7 +52,8 @@ pub async fn follow_writes(coordinator: Arc<Coordinator>) {
         let before = std::mem::replace(&mut sample, known.voters.iter().filter_map(last).collect());
         let all = coordinator.applications();
         let now = busiest(&before, &sample).and_then(|node| {
-            let held = all.all().find(|(_, one)| one.holder() == Some(node) && !one.is_ending());
+            let held =
+                all.all().find(|(_, one)| one.holder() == Some(node) && !one.must_give_up_grant());
             held.map(|(name, _)| (node, name.to_owned()))
         });
         let is_steady = std::mem::replace(&mut last_busiest, now.clone()) == now;

@@ -52,7 +52,8 @@ impl RestartRequest {
             return Err(ApplicationError::Refused(format!("cannot restart {name}: {conflict}")));
         }
         let state = application.state();
-        let staying = application.all_grants().filter(|it| !application.is_ending_on(it.node));
+        let staying =
+            application.all_grants().filter(|it| !application.must_give_up_grant_on(it.node));
         let requests: Vec<_> = staying
             .map(|it| (Self { name: name.to_owned(), epoch: it.epoch, time }, it.node))
             .collect();

@@ -46,7 +46,7 @@ impl WriteBehind {
     /// Returns `None` if that fails.
     pub fn create_counters(&self, epoch: u64) -> Option<u32> {
         match self.pending().begin_counting_epoch(epoch) {
-            Ok(queue) => queue.gate_id(),
+            Ok(queue) => queue.counters_id(),
             Err(error) => {
                 tracing::warn!(%error, "the counters of an output gate cannot be made beside api.socket");
                 None
@@ -57,7 +57,7 @@ impl WriteBehind {
     /// Returns the gate for the clients that come through other nodes, which this node relays without the guard. The queue
     /// itself serves as that gate.
     pub fn gate(&self, epoch: u64) -> Option<Arc<dyn OutputGate>> {
-        self.pending().counted_queue(epoch).map(|queue| queue as _)
+        self.pending().queue_with_write_behind(epoch).map(|queue| queue as _)
     }
 
     /// Turns write-behind on or off according to a guard's report. It is on only while the guard confirms that it uses
@@ -65,12 +65,12 @@ impl WriteBehind {
     pub fn apply_report(&self, report: &GuardReport) {
         let queue = match report.instance {
             InstanceReport::Running { epoch, .. } if report.write_behind => {
-                self.pending().counted_queue(epoch)
+                self.pending().queue_with_write_behind(epoch)
             }
             _ => None,
         };
-        let gated_queue =
-            queue.filter(|queue| queue.gate_id().is_some_and(|id| Some(id) == report.output_gate));
+        let gated_queue = queue
+            .filter(|queue| queue.counters_id().is_some_and(|id| Some(id) == report.output_gate));
         // This concerns the changes of ordinary files. SQLite's commits return early only with `--write-behind=all`, for
         // which the guard sets `commits_behind`.
         self.files.set_write_behind(&report.options.directory, gated_queue.is_some());
@@ -84,13 +84,13 @@ impl WriteBehind {
     /// Whether the Raft log has refused commits that had already returned to the application in this epoch. The
     /// application must then be stopped.
     pub fn has_lost_commits(&self, epoch: u64) -> bool {
-        self.pending().counted_queue(epoch).is_some_and(|queue| queue.is_refused())
+        self.pending().queue_with_write_behind(epoch).is_some_and(|queue| queue.is_refused())
     }
 
     /// Waits until all changes of a stopped application are settled or lost. That has to precede the release of its
     /// grant, so that its last answers can still pass the gate afterwards.
     pub async fn settle_epoch(&self, epoch: u64) -> Result<(), ApplicationError> {
-        let Some(queue) = self.pending().counted_queue(epoch) else { return Ok(()) };
+        let Some(queue) = self.pending().queue_with_write_behind(epoch) else { return Ok(()) };
         let last_change = queue.made();
         match timeout(SETTLE_TIMEOUT, queue.settle(last_change)).await {
             // After these two errors, waiting would not help, and the answers that depend on the changes never pass the
@@ -105,7 +105,7 @@ impl WriteBehind {
     pub async fn settle(&self, request: SettleRequest) -> Result<Settled, ApplicationError> {
         let SettleRequest { epoch, output_gate: gate_id, mark } = request;
         let lost = || ApplicationError::Refused(Unsettled::Lost.to_string());
-        let queue = match self.pending().counted_queue(epoch) {
+        let queue = match self.pending().queue_with_write_behind(epoch) {
             Some(queue) => queue,
             // The grant is valid, but this daemon has found no file of counters for it: that was removed while the guard used it.
             None if self.pending().is_granted(epoch) => {
@@ -116,7 +116,7 @@ impl WriteBehind {
             None => return Err(unavailable(&Unsettled::NotYet)),
         };
         let settled = async {
-            if queue.gate_id() == Some(gate_id) {
+            if queue.counters_id() == Some(gate_id) {
                 return queue.settle(mark).await;
             }
             // The guard's mark comes from a removed file, and means nothing in this queue. But the changes that it

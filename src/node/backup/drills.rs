@@ -21,7 +21,7 @@ use rand::seq::SliceRandom;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::messages::{ANSWER_TIMEOUT, DrillCall, DrillOrder, DrillStage};
+use super::messages::{ANSWER_TIMEOUT, DrillCall, DrillRequest, DrillStage};
 use crate::parts::NodeContext;
 use litefs_py_backup::{
     BackupError, Catalog, Cluster, DrillFindings, DrillOptions, Target, UploadProgress, Uploader,
@@ -100,7 +100,7 @@ impl Drills {
                 tracing::info!(
                     url,
                     node,
-                    databases = findings.proven,
+                    databases = findings.intact_count,
                     "a test restore of the backup has passed"
                 );
             }
@@ -118,7 +118,7 @@ impl Drills {
         settings: &BackupSettings,
         progress: &UploadProgress,
         now_ms: i64,
-    ) -> Option<DrillOrder> {
+    ) -> Option<DrillRequest> {
         // `progress.index` is the entry of the Raft log up to which the target has everything.
         let is_first_upload_running = progress.index == 0 && progress.failure.is_none();
         if settings.drill_interval.is_zero() || is_first_upload_running || progress.databases == 0 {
@@ -127,7 +127,7 @@ impl Drills {
         let age = |ms: i64| Duration::from_millis(u64::try_from(now_ms - ms).unwrap_or_default());
         // Without a claim, the uploader has not reached the target yet, and there is no request.
         let request_for = |only| {
-            Some(DrillOrder {
+            Some(DrillRequest {
                 id: rand::random(),
                 url: url.to_owned(),
                 claim: progress.claim?,
@@ -164,7 +164,7 @@ impl Drills {
 
     /// Asks the other nodes in random order, and then this one, until one has done the drill. Returns that node and its
     /// findings. If no node can do it, the findings have this node's reason as their failure.
-    async fn run_on_some_node(self: &Arc<Self>, request: &DrillOrder) -> (NodeId, DrillFindings) {
+    async fn run_on_some_node(self: &Arc<Self>, request: &DrillRequest) -> (NodeId, DrillFindings) {
         let own_id = self.context.peers.own_id();
         let mut nodes = self.context.peers.others();
         nodes.shuffle(&mut rand::rng());
@@ -188,7 +188,7 @@ impl Drills {
     async fn run_on(
         self: &Arc<Self>,
         node: NodeId,
-        request: &DrillOrder,
+        request: &DrillRequest,
     ) -> Result<DrillFindings, String> {
         loop {
             let stage = if node == self.context.peers.own_id() {
@@ -208,7 +208,7 @@ impl Drills {
 
     /// Begins the drill on this node if the request is new, and returns how far it is. While a drill from an earlier
     /// leader still runs, the new one is reported as running too, and begins at a later call.
-    pub fn start_or_poll(self: &Arc<Self>, request: &DrillOrder) -> DrillStage {
+    pub fn start_or_poll(self: &Arc<Self>, request: &DrillRequest) -> DrillStage {
         let mut last_by_url = self.last_by_url.lock();
         if let Some(LastDrill { request_id, stage }) = last_by_url.get(&request.url)
             && (*request_id == request.id || matches!(stage, DrillStage::Running))
@@ -246,7 +246,7 @@ impl Drills {
     fn restore_and_check(
         &self,
         target: &BackupTarget,
-        request: &DrillOrder,
+        request: &DrillRequest,
     ) -> Result<DrillFindings, DrillError> {
         let target = Target::open(target)?;
         let catalog = Catalog::read(&target)?;

@@ -20,7 +20,7 @@ calls! {
     /// Asks the leader to upload what is new. The answer comes when the targets have it.
     pub NowCall = 82: Json<BackUpNowRequest> as "Now" => Json<Result<Vec<BackupStatus>, BackupRefusal>>;
     /// Asks a node to begin a drill, which is a test restore, or to say how far that is.
-    pub DrillCall = 82: Json<DrillOrder> as "Drill" => Json<DrillStage>;
+    pub DrillCall = 82: Json<DrillRequest> as "Drill" => Json<DrillStage>;
 }
 
 /// The timeout of calls that another node can answer at once.
@@ -44,8 +44,7 @@ pub struct BackUpNowRequest {
 
 /// The leader's order to run a test restore from the target at `url`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-// RENAME DrillOrder -> DrillRequest
-pub struct DrillOrder {
+pub struct DrillRequest {
     /// A random number, by which a node tells a poll from a new order.
     pub id: u64,
     pub url: String,

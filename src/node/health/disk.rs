@@ -171,17 +171,15 @@ impl DiskWatch {
     }
 
     /// Probes the disk at intervals, until the node stops.
-    // RENAME run -> probe_periodically
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(super) async fn probe_periodically(self: Arc<Self>) {
         loop {
-            self.inspect(CheckDepth::Routine).await;
+            self.probe_once(CheckDepth::Routine).await;
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 
     /// Updates the condition. If the disk hangs, this keeps one thread waiting.
-    // RENAME inspect -> probe_once
-    pub(super) async fn inspect(self: &Arc<Self>, depth: CheckDepth) {
+    pub(super) async fn probe_once(self: &Arc<Self>, depth: CheckDepth) {
         let mut must_write = Arc::clone(&self.must_write).lock_owned().await;
         *must_write |= depth == CheckDepth::SelfTest;
         let this = Arc::clone(self);

@@ -144,7 +144,7 @@ impl HealthExchange {
     /// Records a sample, and acts on it.
     async fn apply_sample(&self, node: NodeId, sample: &HealthSample) {
         let answer = sample.answer.as_ref();
-        let info = answer.and_then(|answer| answer.envelope.info.clone());
+        let info = answer.and_then(|answer| answer.node_info.info.clone());
         self.view.note(node, sample.member.clone(), info);
         // The member's free space may have changed, and with it how large the cluster's files may grow.
         self.own.update_file_size_limit();
@@ -155,7 +155,7 @@ impl HealthExchange {
             self.context.arbiter.handle_unreachable_node(node);
         }
         if let Some(answer) = answer {
-            self.update_lock_grace_period(node, &answer.envelope);
+            self.update_lock_grace_period(node, &answer.node_info);
             self.comparison.compare(node, answer.fingerprint).await;
         }
     }
@@ -168,7 +168,7 @@ impl HealthExchange {
                 RestartSupport::Possible => CRASH_RESTART_GRACE,
                 RestartSupport::Announced => PLANNED_RESTART_GRACE,
             };
-            self.context.arbiter.set_return_time(node, grace_period);
+            self.context.arbiter.set_restart_grace(node, grace_period);
         }
     }
 

@@ -20,8 +20,7 @@ pub(super) struct HealthSample {
 /// The rest of a member's response.
 pub(super) struct Answer {
     /// What the member knows without waiting for its disk.
-    // RENAME envelope -> node_info
-    pub envelope: NodeInfoMessage,
+    pub node_info: NodeInfoMessage,
     /// The hash of its health, which the next long poll sends back.
     stamp: u64,
     /// Its last log entry, with a digest of its databases.
@@ -41,7 +40,7 @@ impl HealthSample {
         last: Option<Self>,
     ) -> Self {
         let last_health = last.map(|last| Health {
-            envelope: last.answer.map_or_default(|answer| answer.envelope),
+            envelope: last.answer.map_or_default(|answer| answer.node_info),
             condition: last.member.condition,
         });
         let round_trip = took.saturating_sub(Duration::from_millis(response.held_ms));
@@ -64,7 +63,11 @@ impl HealthSample {
             clock: Some(Clock::at(response.unix_ms)),
             witness_clock: response.witness_unix_ms.map(Clock::at),
         };
-        let answer = Answer { envelope, stamp: response.stamp, fingerprint: response.fingerprint };
+        let answer = Answer {
+            node_info: envelope,
+            stamp: response.stamp,
+            fingerprint: response.fingerprint,
+        };
         Self { member, answer: Some(answer) }
     }
 

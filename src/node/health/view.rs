@@ -46,7 +46,7 @@ impl HealthView {
     /// Creates the view, and starts to watch this node's disk.
     pub fn start(context: &Arc<NodeContext>) -> Arc<Self> {
         let disk = Arc::new(DiskWatch::new(context));
-        context.tasks.spawn(Arc::clone(&disk).run());
+        context.tasks.spawn(Arc::clone(&disk).probe_periodically());
         context.tasks.spawn(Arc::clone(&disk).watch_traffic());
         Arc::new(Self { context: Arc::clone(context), disk, members: Mutex::default() })
     }
@@ -94,8 +94,7 @@ impl HealthView {
     }
 
     /// Returns the health of all members, by name.
-    // RENAME conditions -> cluster_health
-    pub fn conditions(&self) -> ClusterHealth {
+    pub fn cluster_health(&self) -> ClusterHealth {
         let known = self.context.peers.member_list();
         ClusterHealth(
             known

@@ -147,7 +147,7 @@ impl Notifier {
                 let Some(channel) = receiver.channel() else { continue };
                 // The history knows a receiver by its id, and `busy` by its name. `after` is its delay before a message.
                 let (id, name) = (&channel.id(), &channel.to_string());
-                let recipient = MessageReceiver { id, name, after: receiver.after };
+                let recipient = MessageReceiver { id, name, min_duration: receiver.after };
                 // These are the incidents about which this receiver is owed a message.
                 let due_incidents =
                     MessageScheduler { status, list, scope, now_ms }.due(&recipient);
@@ -156,7 +156,9 @@ impl Notifier {
                 }
                 // The history gets an entry for the attempt now, and one for the delivery once that has succeeded.
                 list.merge(
-                    due_incidents.iter().flat_map(|incident| incident.attempted(id, now_ms)),
+                    due_incidents
+                        .iter()
+                        .flat_map(|incident| incident.entries_for_attempt(id, now_ms)),
                 );
                 let summaries = due_incidents
                     .iter()
@@ -166,7 +168,7 @@ impl Notifier {
                 let delivery = Delivery::Message(receiver.clone(), message);
                 let on_success = due_incidents
                     .iter()
-                    .flat_map(|incident| incident.delivered(id, now_ms))
+                    .flat_map(|incident| incident.entries_for_delivery(id, now_ms))
                     .collect();
                 self.begin(delivery, on_success, Duration::ZERO);
             }

@@ -48,7 +48,7 @@ impl Directory {
     pub fn new(path: &Path) -> io::Result<Self> {
         std::fs::create_dir_all(path)?;
         // Asks btrfs, which would otherwise copy on write, to overwrite the files here in place.
-        durable::overwrite_in_place(path);
+        durable::disable_copy_on_write(path);
         File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()?;
         Ok(Self(path.to_owned()))
     }

@@ -71,7 +71,7 @@ impl<'a> Appender<'a> {
             location: database.handles().location(),
             wal: database.wal(),
             handles: database.handles(),
-            services: database.ports(),
+            services: database.services(),
             history: database.history(),
             journal_choice: database.journal_choice(),
             checkpoints: database.checkpoints(),
@@ -181,7 +181,7 @@ impl<'a> Appender<'a> {
             source.next_page(&mut page).map_err(|e| self.location.ltx_error(e))?
         {
             // Of a snapshot, only page 1 and the pages that differ from the present ones are written.
-            if is_snapshot && self.history.has_page(header.page_size, pgno, &page) {
+            if is_snapshot && self.history.can_skip_snapshot_page(header.page_size, pgno, &page) {
                 continue;
             }
             while let Some(gap) = gaps.next_before(pgno) {
@@ -260,7 +260,7 @@ mod tests {
         let before = fixture.file();
         let next = fixture.append();
         assert_eq!(fixture.database.position(), next.position);
-        assert_eq!(fixture.database.wal().backfill().unwrap(), (2, 0));
+        assert_eq!(fixture.database.wal().frames_and_backfilled().unwrap(), (2, 0));
         assert!(fixture.file() == before);
     }
 

@@ -41,7 +41,7 @@ impl<'a> ExclusiveUse<'a> {
             location: database.handles().location(),
             wal: database.wal(),
             handles: database.handles(),
-            services: database.ports(),
+            services: database.services(),
             history: database.history(),
         }
     }

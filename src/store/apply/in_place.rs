@@ -49,7 +49,7 @@ impl<'a> InPlaceApplier<'a> {
             wal: database.wal(),
             writer: database.file_writer(),
             handles: database.handles(),
-            services: database.ports(),
+            services: database.services(),
             history: database.history(),
             journal_choice: database.journal_choice(),
         }
@@ -82,7 +82,7 @@ impl<'a> InPlaceApplier<'a> {
         let header = *decoder.header();
         self.history.check_header(&header, LtxKind::Transaction)?;
         // The WAL may have frames from before this node's programs left WAL mode. They would hide the new pages from readers.
-        self.wal.empty(self.services)?;
+        self.wal.restart_if_has_frames(self.services)?;
 
         // Stage the pages beside the file, so that nobody sees anything of a transaction that turns out to be wrong.
         let files = self.handles.files()?;

@@ -52,7 +52,7 @@ impl<'a> SnapshotInstaller<'a> {
             writer: database.file_writer(),
             appender: Appender::new(database),
             handles: database.handles(),
-            services: database.ports(),
+            services: database.services(),
             history: database.history(),
             journal_choice: database.journal_choice(),
             metadata_writer: database.checkpoints(),
@@ -107,14 +107,14 @@ impl<'a> SnapshotInstaller<'a> {
         let header = pages.header();
         self.history.check_header(&header, LtxKind::Snapshot)?;
         // Frames that stayed in the WAL would hide the new pages from readers.
-        self.wal.empty(self.services)?;
+        self.wal.restart_if_has_frames(self.services)?;
 
         // Read the snapshot once without writing, to find the pages that differ and to verify its checksum.
         let page_count = header.commit;
         let mut changes = PageChanges::new(header.page_size, page_count);
         let mut page = Vec::new();
         while let Some(pgno) = pages.next_page(&mut page).map_err(|e| self.location.ltx_error(e))? {
-            if !self.history.has_page(header.page_size, pgno, &page) {
+            if !self.history.can_skip_snapshot_page(header.page_size, pgno, &page) {
                 changes.add_page(pgno, &page).map_err(|e| self.location.change_error(e))?;
             }
         }

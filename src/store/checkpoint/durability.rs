@@ -80,7 +80,7 @@ impl Checkpoints {
     /// Chooses the last committed transaction that readers see, even if that is later than `up_to`. Fails if it is earlier
     /// than a commit up to `up_to`. Returns `None` if there is nothing to do.
     fn choose_target(&self, up_to: EntryId) -> Result<Option<Target>, StoreError> {
-        let state = self.history.fresh_state();
+        let state = self.history.state_after_polling_wal_index();
         // `head` is the last commit, and `visible` the last one that its writer has published in the wal-index. No checkpoint
         // can copy a commit before that.
         if !state.is_published() && state.head.entry.index <= up_to.index {
@@ -98,7 +98,7 @@ impl Checkpoints {
             incarnation: state.incarnation,
             applied: transaction.entry,
             position: transaction.position,
-            page_size: state.table.page_size(),
+            page_size: state.page_checksums.page_size(),
             pages: transaction.pages,
             pinned: None,
         };
@@ -146,7 +146,7 @@ impl Checkpoints {
             Err(_) => File::open(&path).and_then(|main| main.sync_all()),
         };
         synced.map_err(io::Error::other).map_err(io_at("syncing", &path))?;
-        let checksum_file = self.history.state().sums.to_sync();
+        let checksum_file = self.history.state().checksum_file.to_sync();
         let synced = match checksum_file {
             Ok(Some(file)) => file.sync_data(),
             Ok(None) => Ok(()),

@@ -38,7 +38,7 @@ use crate::files::open_files::RESTART_FILE_PREFIX;
 use crate::files::shm;
 use crate::lock_cache::LOCK_CACHE_PREFIX;
 use crate::metadata::{DatabaseMetadata, METADATA_FILE};
-use crate::restart::{AppliedState, forget_applied};
+use crate::restart::{AppliedState, remove_state_at_close};
 use litefs_py_base::durable;
 
 /// The largest number of threads that read databases.
@@ -97,7 +97,7 @@ fn open_slot(slot: &Slot, start: Start) -> Result<Option<Database>, StoreError> 
     }
     set_aside_overdue_commits(slot);
     let state_at_close = match start {
-        Start::MountKept => AppliedState::load_closed(&slot.directory),
+        Start::MountKept => AppliedState::load_state_at_close(&slot.directory),
         Start::Afresh | Start::MountEnded => None,
     };
     recover_from(slot.id, &slot.directory, state_at_close)
@@ -138,10 +138,10 @@ fn recover_from(
 ) -> Result<Option<Database>, StoreError> {
     // If this start has no state at close to use, one that is still on disk must not mislead a later start.
     if state_at_close.is_none() {
-        forget_applied(directory)?;
+        remove_state_at_close(directory)?;
     }
     // This turns off btrfs's copy-on-write for the files that will be created here, so that reserved space is usable.
-    durable::overwrite_in_place(directory);
+    durable::disable_copy_on_write(directory);
     let last_generation = discard_transient_files(directory)?;
     // The next wal-index gets a new number, because applications may still map an old one.
     let generation = last_generation.saturating_add(1);

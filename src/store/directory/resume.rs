@@ -26,7 +26,7 @@ use crate::files::open_files::{self, OpenFiles, RESTART_FILE_PREFIX};
 use crate::files::restart_file::{InheritedRestartState, RestartFile, RestartValue};
 use crate::location::Location;
 use crate::metadata::{DatabaseMetadata, METADATA_FILE};
-use crate::restart::{AppliedState, forget_applied};
+use crate::restart::{AppliedState, remove_state_at_close};
 use crate::state::{HistoryState, WalTail};
 use litefs_py_base::Position;
 use litefs_py_logic::group::WithdrawnGroup;
@@ -51,7 +51,7 @@ pub fn resume(id: u64, directory: &Path) -> Result<Option<Database>, StoreError>
             tracing::debug!(%why, "the log is replayed into a database that nobody has open");
             // A state that was saved when the files were last closed is older than the files now, so the replay must not
             // begin there.
-            forget_applied(directory)?;
+            remove_state_at_close(directory)?;
             Ok(None)
         }
         resumed => resumed.map(Some),
@@ -143,9 +143,9 @@ fn resume_with(
     let location = Location::new(metadata.name.clone(), directory);
     let handles = FileHandles::inherited(location, files, mode, generation);
     let state = HistoryState {
-        table,
+        page_checksums: table,
         // This makes the next transaction write the checksum file anew from the table.
-        sums: ChecksumFile::Missing,
+        checksum_file: ChecksumFile::Missing,
         checksums_from_file,
         incarnation: applied.incarnation,
         head: applied.head,

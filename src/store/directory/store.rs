@@ -132,7 +132,7 @@ impl Store {
             fs::create_dir_all(directory).map_err(io_at("creating the directory", directory))?;
         }
         // This turns off btrfs's copy-on-write for new files, so that space that was reserved for them is usable.
-        durable::overwrite_in_place(&dbs);
+        durable::disable_copy_on_write(&dbs);
         // The previous process may have ended before it synced its last changes.
         for directory in [dir, &dbs, &aside] {
             durable::sync_directory(directory)
@@ -199,8 +199,7 @@ impl Store {
     }
 
     /// Creates an empty database. Only this node knows it until the first commit.
-    // RENAME create_slot -> create_empty
-    pub fn create_slot(&self, name: &DatabaseName) -> Result<Arc<Database>, StoreError> {
+    pub fn create_empty(&self, name: &DatabaseName) -> Result<Arc<Database>, StoreError> {
         let mut slots = self.slots.lock();
         let id = slots.allocate_slot();
         let directory = self.dbs.join(id.to_string());

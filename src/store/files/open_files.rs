@@ -120,7 +120,7 @@ impl OpenFiles {
 
     /// Invalidates the wal-index. Applications that still have the database open get `SQLITE_CANTOPEN` from now on.
     pub fn invalidate_index(&self) -> std::io::Result<()> {
-        self.shm.view().map(|view| view.close())
+        self.shm.view().map(|view| view.invalidate())
     }
 
     /// The WAL file, as applications write and read it. Change its size only with [`Self::truncate_wal`].
@@ -159,7 +159,7 @@ impl OpenFiles {
     /// The file behind the wal-index. Whoever passes it to the kernel keeps `self` alive, because
     /// the database gets another wal-index once its files were closed.
     pub fn shm(&self) -> &File {
-        self.shm.file()
+        self.shm.backing_file()
     }
 }
 

@@ -128,8 +128,7 @@ impl Shm {
 
     /// The real file, below the mount. This takes no lock, because a FUSE worker calls it while it serves a thread that
     /// may hold the lock on the mappings.
-    // RENAME file -> backing_file
-    pub fn file(&self) -> &File {
+    pub fn backing_file(&self) -> &File {
         &self.backing
     }
 
@@ -200,7 +199,7 @@ impl Shm {
         (0..header_words).for_each(copy_word);
         // Invalidate before the read marks are copied. A reader checks the header again after it has set its mark, so one whose
         // mark misses the copy sees the invalid header and does not begin to read.
-        old.close();
+        old.invalidate();
         (header_words..old.regions() * WORDS).for_each(copy_word);
         Ok(())
     }
@@ -271,8 +270,7 @@ fn regions_of(len: u64) -> usize {
 
 impl ShmView {
     /// Like [`invalidate`], for a wal-index that is mapped.
-    // RENAME close -> invalidate
-    pub fn close(&self) {
+    pub fn invalidate(&self) {
         for (word, bytes) in wal_index::closed_header_bytes().as_chunks().0.iter().enumerate() {
             self.store(0, word, u32::from_ne_bytes(*bytes));
         }
@@ -355,7 +353,7 @@ mod tests {
         view.store_u16(2, SLOTS - 1, 9);
         view.store(3, 0, 1);
         view.store(2, WORDS, 1);
-        let file = shm.file().try_clone().unwrap();
+        let file = shm.backing_file().try_clone().unwrap();
         let mut bytes = [0; 4];
         file.read_exact_at(&mut bytes, 20).unwrap();
         assert_eq!(u32::from_ne_bytes(bytes), 77);
@@ -363,7 +361,10 @@ mod tests {
         shm.remap_through_mount(file).unwrap();
         assert_eq!(shm.view().unwrap().load_u16(2, SLOTS - 1), 9);
         assert_eq!(view.load(3, 0), 0);
-        assert_eq!(shm.file().metadata().unwrap().len(), (REGIONS_IN_ADVANCE * REGION_SIZE) as u64);
+        assert_eq!(
+            shm.backing_file().metadata().unwrap().len(),
+            (REGIONS_IN_ADVANCE * REGION_SIZE) as u64
+        );
         assert!(Shm::create(&path).is_err());
     }
 
@@ -375,7 +376,7 @@ mod tests {
             let shm = Shm::create_for(&dir.path().join("shm-1"), page_size).unwrap();
             for regions in 1..=5 {
                 shm.grow(regions).unwrap();
-                let len = shm.file().metadata().unwrap().len() as usize;
+                let len = shm.backing_file().metadata().unwrap().len() as usize;
                 let wanted = (regions - 1 + step) / step * step * REGION_SIZE;
                 assert_eq!(len, wanted, "{regions} regions, pages of {page_size} bytes");
             }
@@ -392,7 +393,7 @@ mod tests {
         assert!(shm.is_used());
         drop(view);
         assert!(!shm.is_used());
-        let through_mount = shm.file().try_clone().unwrap();
+        let through_mount = shm.backing_file().try_clone().unwrap();
         shm.remap_through_mount(through_mount).unwrap();
         assert!(shm.is_used());
     }

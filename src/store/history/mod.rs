@@ -69,8 +69,7 @@ impl History {
     }
 
     /// Like [`Self::state`], but first advances `visible` if the wal-index shows that the head was published.
-    // RENAME fresh_state -> state_after_polling_wal_index
-    pub(crate) fn fresh_state(&self) -> impl Deref<Target = HistoryState> {
+    pub(crate) fn state_after_polling_wal_index(&self) -> impl Deref<Target = HistoryState> {
         let mut state = self.state.lock();
         self.poll_wal_index(&mut state);
         state
@@ -82,7 +81,7 @@ impl History {
         &self,
     ) -> (impl Deref<Target = HistoryState>, Arc<OldPages>) {
         let mut state = self.state.lock();
-        let old = Arc::new(OldPages::new(state.table.page_size(), state.head.pages));
+        let old = Arc::new(OldPages::new(state.page_checksums.page_size(), state.head.pages));
         state.watches.add_reader(&old);
         (state, old)
     }
@@ -113,26 +112,24 @@ impl History {
     }
 
     /// The Raft log entry of the last committed transaction.
-    // RENAME applied -> head_entry
-    pub fn applied(&self) -> EntryId {
+    pub fn head_entry(&self) -> EntryId {
         self.state.lock().head.entry
     }
 
     /// Returns [`Self::head_entry`] and [`Self::head_position`] under one lock, so that both belong to the same transaction.
-    // RENAME applied_and_head -> head_entry_and_position
-    pub fn applied_and_head(&self) -> (EntryId, Position) {
+    pub fn head_entry_and_position(&self) -> (EntryId, Position) {
         let head = self.state.lock().head;
         (head.entry, head.position)
     }
 
     /// The page size in bytes, or 0 while the database is empty.
     pub fn page_size(&self) -> u32 {
-        self.state.lock().table.page_size()
+        self.state.lock().page_checksums.page_size()
     }
 
     /// Size of the database after the last committed transaction, in pages.
     pub fn pages(&self) -> u32 {
-        self.state.lock().table.pages()
+        self.state.lock().page_checksums.pages()
     }
 
     /// The content of the metadata file, which says up to which transaction the database is durable.
@@ -153,19 +150,18 @@ impl History {
     /// Returns the checksum that a page must have, or `None` if there is no such page.
     pub(crate) fn checksum_of(&self, pgno: u32) -> Option<Checksum> {
         let state = self.state.lock();
-        (pgno <= state.table.pages()).then(|| state.table.get(pgno))
+        (pgno <= state.page_checksums.pages()).then(|| state.page_checksums.get(pgno))
     }
 
     /// Whether a page of a snapshot need not be written, because the database has it already. Always false for page 1,
     /// because the snapshot is installed as a transaction, which needs at least one page.
-    // RENAME has_page -> can_skip_snapshot_page
-    pub(crate) fn has_page(&self, page_size: u32, pgno: u32, page: &[u8]) -> bool {
+    pub(crate) fn can_skip_snapshot_page(&self, page_size: u32, pgno: u32, page: &[u8]) -> bool {
         let sum = page_checksum(pgno, page);
         let state = self.state.lock();
         pgno != 1
-            && state.table.page_size() == page_size
-            && pgno <= state.table.pages()
-            && state.table.get(pgno) == sum
+            && state.page_checksums.page_size() == page_size
+            && pgno <= state.page_checksums.pages()
+            && state.page_checksums.get(pgno) == sum
     }
 
     /// Starts to track which pages change.
@@ -224,7 +220,7 @@ impl History {
     pub fn preview(&self, changes: &PageChanges) -> Preview {
         let state = self.state.lock();
         let txid = Txid(state.head.position.txid.0.saturating_add(1));
-        state.table.preview(changes, state.head.position, txid)
+        state.page_checksums.preview(changes, state.head.position, txid)
     }
 
     /// Like [`Self::preview`], for pages that another node has sent with this header. Fails with `Diverged` unless they
@@ -237,7 +233,8 @@ impl History {
         checksum: Checksum,
         what: &'static str,
     ) -> Result<Preview, StoreError> {
-        let preview = self.state.lock().table.preview(changes, header.base(), header.max_txid);
+        let preview =
+            self.state.lock().page_checksums.preview(changes, header.base(), header.max_txid);
         let expected = Position { txid: header.max_txid, checksum };
         if preview.position != expected {
             return Err(self.location.diverged(what, expected, preview.position));

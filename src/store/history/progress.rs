@@ -5,7 +5,7 @@ use crate::checksum_file::ChecksumFile;
 use crate::error::StoreError;
 use crate::files::open_files::OpenFiles;
 use crate::files::restart_file::RestartValue;
-use crate::restart::{AppliedState, save_applied};
+use crate::restart::{AppliedState, save_state_at_close};
 use crate::state::HistoryState;
 
 /// The initial capacity of the buffer for the encoded progress.
@@ -30,9 +30,9 @@ impl History {
             // The WAL is empty, so the database file holds every transaction, and none has a frame any more.
             state.head.tip = None;
             state.visible.tip = None;
-            save_applied(&self.location.directory(), &state)?;
-            if matches!(state.sums, ChecksumFile::Open(_)) {
-                state.sums = ChecksumFile::Closed;
+            save_state_at_close(&self.location.directory(), &state)?;
+            if matches!(state.checksum_file, ChecksumFile::Open(_)) {
+                state.checksum_file = ChecksumFile::Closed;
             }
             Ok(())
         })

@@ -12,7 +12,7 @@ impl History {
     /// Updates the checksums for pages that were written to the file at startup. The position stays.
     pub(crate) fn record_replayed_pages(&self, changes: &PageChanges, header: &Header) -> Preview {
         let mut state = self.state.lock();
-        let preview = state.table.preview(changes, header.base(), header.max_txid);
+        let preview = state.page_checksums.preview(changes, header.base(), header.max_txid);
         state.update_checksums(&|| self.location.directory(), &preview);
         preview
     }
@@ -33,19 +33,21 @@ impl History {
     pub fn finish_recovery(&self) -> Result<Position, StoreError> {
         let mut state = self.state.lock();
         let expected = state.head.position;
-        if state.checksums_from_file && state.table.total() != expected.checksum {
+        if state.checksums_from_file && state.page_checksums.total() != expected.checksum {
             // The page checksums were loaded from their file, which a power failure may have left incomplete. Compute
             // them from the pages before the database is declared damaged.
             tracing::info!(database = %self.location.name(), "the checksum file is incomplete; reading all pages");
-            let page_size = state.table.page_size();
-            let pages = state.table.pages();
-            state.table = ChecksumTable::scan(&self.handles.files()?.main, page_size, pages)
-                .map_err(|e| self.location.io_error("computing the checksums", "database", e))?;
-            state.sums = ChecksumFile::Missing;
+            let page_size = state.page_checksums.page_size();
+            let pages = state.page_checksums.pages();
+            state.page_checksums =
+                ChecksumTable::scan(&self.handles.files()?.main, page_size, pages).map_err(
+                    |e| self.location.io_error("computing the checksums", "database", e),
+                )?;
+            state.checksum_file = ChecksumFile::Missing;
             state.checksums_from_file = false;
         }
-        let found = Position { checksum: state.table.total(), ..expected };
-        if found != expected || state.table.pages() != state.head.pages {
+        let found = Position { checksum: state.page_checksums.total(), ..expected };
+        if found != expected || state.page_checksums.pages() != state.head.pages {
             cov_mark::hit!(recovered_checksum_differs);
             return Err(self.location.diverged("the checksum of its file", expected, found));
         }
@@ -53,7 +55,7 @@ impl History {
             // Replaying the Raft log may have changed the size since the files were opened.
             self.wal().set_database_size(
                 &self.wal().view()?,
-                state.table.page_size(),
+                state.page_checksums.page_size(),
                 state.head.pages,
             )?;
         }

@@ -38,7 +38,7 @@ impl History {
             TailStage::Sent { id, tip } => {
                 WithdrawnProposal::Undecided { id, last_frame: tip.frame }
             }
-            TailStage::Unsent | TailStage::Refused => WithdrawnProposal::Refused,
+            TailStage::Unsent | TailStage::Refused => WithdrawnProposal::NotCommitted,
         };
         let (salts, base_frame, last_frame) = (tail.tip.salts, tail.base_frame, tail.tip.frame);
         state.withdrawn_group = Some(WithdrawnGroup { salts, base_frame, last_frame, proposal });

@@ -9,7 +9,7 @@ use litefs_py_logic::sqlite::wal_index;
 impl LiveWal<'_> {
     /// Whether a program that reads only the database file gets all frames, because each is backfilled or shown.
     pub fn is_all_shown(&self) -> Result<bool, StoreError> {
-        let (frames, backfilled) = self.backfill()?;
+        let (frames, backfilled) = self.frames_and_backfilled()?;
         Ok(frames <= backfilled || frames <= self.handles.files()?.shown_frames().last_frame)
     }
 

@@ -200,7 +200,11 @@ fn checksum_after(
     }
     let replaced = written.range(..=point.pages).map(|(pgno, _)| *pgno);
     let cut_off = (pages + 1..=point.pages).filter(|pgno| *pgno != lock_page(PAGE_SIZE));
-    Some(replaced.chain(cut_off).fold(checksum, |sum, pgno| sum.toggle(state.table.get(pgno))))
+    Some(
+        replaced
+            .chain(cut_off)
+            .fold(checksum, |sum, pgno| sum.toggle(state.page_checksums.get(pgno))),
+    )
 }
 
 impl OwnTransaction {

@@ -80,7 +80,7 @@ impl DatabaseView {
         let checksum = page_checksum(pgno, &page);
         let (expected_checksum, last_position) = {
             let state = database.history().state();
-            (state.table.get(pgno), state.head.position)
+            (state.page_checksums.get(pgno), state.head.position)
         };
         if checksum != expected_checksum {
             // The stored checksums are those of the last commit, so the page may be intact and merely older. The

@@ -11,7 +11,7 @@
 //!   that no copy has a state that the Raft log may never have.
 
 use super::point::{FrameRange, PageLocations, ReadPoint};
-use super::reader::{ATTEMPTS, Readers};
+use super::reader::{ATTEMPTS, ReadContext};
 use crate::error::StoreError;
 use crate::files::shm::ShmView;
 use crate::ports::{HeldLock, new_lock_owner};
@@ -21,7 +21,7 @@ use litefs_py_base::ports::{ByteRange, DaemonLocks, LockFile, LockKind};
 use litefs_py_logic::sqlite::locks::{PENDING, READ0, READERS, SHARED_FIRST, SHARED_SIZE};
 use litefs_py_logic::sqlite::{IndexHeader, IndexMemory, wal_index};
 
-impl Readers<'_> {
+impl ReadContext<'_> {
     /// Begins to read the head, with the locks of an SQLite reader.
     pub(crate) fn begin_read(&self) -> Result<ReadPoint, StoreError> {
         match self.journal_choice.journal_mode()? {
@@ -84,13 +84,17 @@ impl Readers<'_> {
             view.barrier();
 
             // 4. Take the head's position, if `end` is still its last frame. `state` is a lock guard.
-            let state = self.history.fresh_state();
+            let state = self.history.state_after_polling_wal_index();
             self.history.check_published(&state)?;
             if !is_last_committed_frame(end, &header_at_start, state.tail, &view) {
                 continue;
             }
-            let locations =
-                PageLocations::new(self.handles.location(), files, state.table.page_size(), frames);
+            let locations = PageLocations::new(
+                self.handles.location(),
+                files,
+                state.page_checksums.page_size(),
+                frames,
+            );
             return Ok(locked_point(&state, locations, vec![shared, lock]));
         }
         Err(self.location.busy("writers and checkpoints keep a reader from starting"))
@@ -129,8 +133,12 @@ impl Readers<'_> {
         let lock = self.lock_shared(new_lock_owner())?;
         let state = self.history.state();
         self.history.check_published(&state)?;
-        let locations =
-            PageLocations::new(self.handles.location(), files, state.table.page_size(), None);
+        let locations = PageLocations::new(
+            self.handles.location(),
+            files,
+            state.page_checksums.page_size(),
+            None,
+        );
         Ok(locked_point(&state, locations, vec![lock]))
     }
 
@@ -144,8 +152,12 @@ impl Readers<'_> {
         let _no_commit = self.overlay.pause();
         let (state, old_pages) = self.history.state_with_old_pages();
         let head = state.head;
-        let locations =
-            PageLocations::new(self.handles.location(), files, state.table.page_size(), None);
+        let locations = PageLocations::new(
+            self.handles.location(),
+            files,
+            state.page_checksums.page_size(),
+            None,
+        );
         let point = ReadPoint {
             locations: PageLocations { overwritten: Some(old_pages), ..locations },
             position: head.position,
@@ -154,7 +166,7 @@ impl Readers<'_> {
             pages: head.pages,
             locks: Vec::new(),
         };
-        Ok((point, state.table.sums().to_vec()))
+        Ok((point, state.page_checksums.sums().to_vec()))
     }
 
     /// Takes the SHARED lock on the database file. Every reader holds it, also in WAL mode. It

@@ -61,6 +61,8 @@ impl<'a> IncrementalRead<'a> {
         let state = self.history.state();
         // The table has the checksums of the last commit. A page that a later transaction has cut off or changed cannot
         // be verified with it, and counts as right.
-        Ok(state.table.get(pgno) == checksum || pgno > state.table.pages() || self.watch.has(pgno))
+        Ok(state.page_checksums.get(pgno) == checksum
+            || pgno > state.page_checksums.pages()
+            || self.watch.has(pgno))
     }
 }

@@ -35,8 +35,7 @@ use litefs_py_base::JournalMode;
 pub(super) const ATTEMPTS: u32 = 100;
 
 /// The parts of one database that a read needs.
-// RENAME Readers -> ReadContext
-pub struct Readers<'a> {
+pub struct ReadContext<'a> {
     /// Makes errors that name the database.
     pub(super) location: &'a Location,
     pub(super) wal: LiveWal<'a>,
@@ -50,13 +49,13 @@ pub struct Readers<'a> {
     pub(super) overlay: &'a RollbackOverlay,
 }
 
-impl<'a> Readers<'a> {
+impl<'a> ReadContext<'a> {
     pub(crate) fn new(database: &'a Database) -> Self {
         Self {
             location: database.handles().location(),
             wal: database.wal(),
             handles: database.handles(),
-            services: database.ports(),
+            services: database.services(),
             history: database.history(),
             journal_choice: database.journal_choice(),
             overlay: database.overlay(),
@@ -91,7 +90,7 @@ impl<'a> Readers<'a> {
             let state = self.history.state();
             // The checksums are those of the last commit, so try again if one was applied since the snapshot began.
             if state.head.position == snapshot.position {
-                return Ok((snapshot, state.table.sums().to_vec()));
+                return Ok((snapshot, state.page_checksums.sums().to_vec()));
             }
         }
         Err(self.location.busy("transactions are applied too fast for a snapshot with checksums"))
@@ -139,7 +138,7 @@ impl<'a> Readers<'a> {
             // next call would miss them. So try again.
             if state.head.position == reading.position() {
                 if let Some(sums_out) = sums_out {
-                    sums_out.extend_from_slice(state.table.sums());
+                    sums_out.extend_from_slice(state.page_checksums.sums());
                 }
                 return Ok(reading);
             }

@@ -12,7 +12,7 @@
 
 use std::os::unix::fs::FileExt;
 
-use super::reader::Readers;
+use super::reader::ReadContext;
 use crate::apply::rollback_overlay::RollbackOverlay;
 use crate::database::Database;
 use crate::error::StoreError;
@@ -46,7 +46,7 @@ pub struct ScrubFindings {
 pub struct Scrubber<'a> {
     location: &'a Location,
     wal: LiveWal<'a>,
-    readers: Readers<'a>,
+    readers: ReadContext<'a>,
     handles: &'a FileHandles,
     services: &'a DaemonServices,
     /// Has the checksum of every page.
@@ -64,7 +64,7 @@ impl<'a> Scrubber<'a> {
             wal: database.wal(),
             readers: database.readers(),
             handles: database.handles(),
-            services: database.ports(),
+            services: database.services(),
             history: database.history(),
             choice: database.journal_choice(),
             overlay: database.overlay(),
@@ -85,7 +85,7 @@ impl<'a> Scrubber<'a> {
             if state.recovering || !state.is_published() {
                 return None;
             }
-            (state.table.page_size(), state.table.pages())
+            (state.page_checksums.page_size(), state.page_checksums.pages())
         };
         if page_size == 0 || self.overlay.has_changes() {
             return None;

@@ -67,11 +67,16 @@ fn a_checkpoint_that_cannot_begin_gives_up_soon() {
     node.append(&last).unwrap();
     let marks =
         ByteRange { start: locks::READ0 + 1, end: locks::READ0 + locks::READERS as u64 - 1 };
-    assert!(node.database.ports().locks().lock(WRITER, LockFile::Shm, marks, LockKind::Exclusive));
+    assert!(node.database.services().locks().lock(
+        WRITER,
+        LockFile::Shm,
+        marks,
+        LockKind::Exclusive
+    ));
     let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert!(done.busy);
     node.database.checkpoints().make_durable(entry(2), 1 << 30).unwrap();
-    node.database.ports().locks().lock(WRITER, LockFile::Shm, marks, LockKind::Unlock);
+    node.database.services().locks().lock(WRITER, LockFile::Shm, marks, LockKind::Unlock);
     let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!((done.busy, done.frames), (false, done.backfilled));
     node.check_file(&origin.image);
@@ -133,7 +138,7 @@ fn pages_are_invalidated_before_they_are_reachable() {
         calls: Mutex::default(),
         ends: Mutex::default(),
     });
-    node.database.ports().connect(node.locks.clone(), watch.clone());
+    node.database.services().connect(node.locks.clone(), watch.clone());
     let done = node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!((done.backfilled, done.busy), (done.frames, false));
     let calls = std::mem::take(&mut *watch.calls.lock().unwrap());
@@ -164,7 +169,7 @@ fn an_application_that_opens_during_a_checkpoint_reads_no_stale_pages() {
     struct FirstOpen(Weak<Database>, Arc<KernelLocks>, Arc<Watch>);
     impl CommittedMark for FirstOpen {
         fn sync(&self) -> std::io::Result<()> {
-            self.0.upgrade().unwrap().ports().connect(self.1.clone(), self.2.clone());
+            self.0.upgrade().unwrap().services().connect(self.1.clone(), self.2.clone());
             Ok(())
         }
     }
@@ -176,7 +181,7 @@ fn an_application_that_opens_during_a_checkpoint_reads_no_stale_pages() {
         Watch { database: database.clone(), calls: Mutex::default(), ends: Mutex::default() };
     let watch = Arc::new(watch);
     let mark = FirstOpen(database, node.locks.clone(), watch.clone());
-    node.database.ports().use_mark(Arc::new(mark));
+    node.database.services().use_mark(Arc::new(mark));
     node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     let calls = watch.calls.lock().unwrap();
     assert!(calls.iter().any(|(offset, len, _)| *offset == 0 && *len >= 4096), "{calls:?}");
@@ -206,11 +211,11 @@ fn the_mark_is_durable_before_the_file_changes() {
     before.truncate(len);
     let log = |good| Arc::new(Log(Mutex::default(), Arc::downgrade(&node.database), good));
     let failing = log(false);
-    node.database.ports().use_mark(failing.clone());
+    node.database.services().use_mark(failing.clone());
     assert!(node.database.checkpoints().run(CheckpointMode::Passive).is_err());
     assert_eq!(*failing.0.lock().unwrap(), [before.clone()]);
     let good = log(true);
-    node.database.ports().use_mark(good.clone());
+    node.database.services().use_mark(good.clone());
     node.database.checkpoints().run(CheckpointMode::Passive).unwrap();
     assert_eq!(*good.0.lock().unwrap(), [before], "once, and nothing was written before it");
     node.check_file(&origin.image);
@@ -239,7 +244,10 @@ fn the_end_of_a_wal_leaves_the_database_whole() {
     node.append(&origin.run("UPDATE t SET v = randomblob(20000)")).unwrap();
     assert!(node.database.exclusive_use().on_unlink().unwrap());
     assert_eq!(
-        (node.database.wal().backfill().unwrap(), node.database.handles().wal_len().unwrap()),
+        (
+            node.database.wal().frames_and_backfilled().unwrap(),
+            node.database.handles().wal_len().unwrap()
+        ),
         ((0, 0), 0)
     );
     assert!(node.database.scrubber().scrub(&|| ()).unwrap().corrupt_pages.is_empty());

@@ -70,7 +70,7 @@ impl Fixture {
         let mut origin = Origin::new(PAGE_BYTES as u32, mode);
         database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
         let mount = Arc::new(Mount::default());
-        database.ports().connect(mount.clone(), mount.clone());
+        database.services().connect(mount.clone(), mount.clone());
         Self { database, mount, origin, _directory: directory }
     }
 

@@ -188,7 +188,7 @@ impl Node {
         let dir = tempfile::tempdir().unwrap();
         let (store, recovered) = Store::open(dir.path(), SystemTime::UNIX_EPOCH).unwrap();
         assert!(recovered.databases.is_empty() && recovered.set_aside.is_empty());
-        let database = store.create_slot(&name()).unwrap();
+        let database = store.create_empty(&name()).unwrap();
         Self::with(dir, store, database)
     }
 
@@ -217,7 +217,7 @@ impl Node {
             assert!(locks.lock(0, file, range, LockKind::Shared));
         };
         shared(LockFile::Shm, locks::DMS, 1);
-        database.ports().connect(locks.clone(), Arc::new(NoKernelCache));
+        database.services().connect(locks.clone(), Arc::new(NoKernelCache));
         let index = database.applied().index;
         Self { dir, store, database, locks, index }
     }
@@ -271,7 +271,7 @@ impl Node {
         let database = &self.database;
         let main = &database.files().unwrap().main;
         let fresh = ChecksumTable::scan(main, database.page_size(), database.pages());
-        let table = database.history().state().table.clone();
+        let table = database.history().state().page_checksums.clone();
         assert_eq!(table, fresh.unwrap());
         assert_eq!(table.total(), database.position().checksum);
     }

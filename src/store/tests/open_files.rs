@@ -15,7 +15,7 @@ fn open_in(directory: &Path) -> usize {
 fn a_database_that_nobody_uses_has_no_file_open() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = Store::open(dir.path(), SystemTime::UNIX_EPOCH).unwrap();
-    let database = store.create_slot(&name()).unwrap();
+    let database = store.create_empty(&name()).unwrap();
     assert_eq!(open_in(dir.path()), 0);
 
     let mut origin = Origin::wal(4096);
@@ -50,7 +50,7 @@ fn a_database_that_nobody_uses_has_no_file_open() {
 fn a_deleted_database_has_no_file_open() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = Store::open(dir.path(), SystemTime::UNIX_EPOCH).unwrap();
-    let database = store.create_slot(&name()).unwrap();
+    let database = store.create_empty(&name()).unwrap();
     let mut origin = Origin::wal(4096);
     database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
     let mut reader = database.readers().snapshot(1, 0).unwrap();

@@ -60,7 +60,7 @@ fn a_killed_writers_commit_is_published() {
         put_back(&node, &before, range);
         assert_ne!(node.database.wal_tip().unwrap(), Some(tip));
         assert_ne!(node.database.position(), position);
-        assert_eq!(node.database.head(), position);
+        assert_eq!(node.database.committed_position(), position);
         assert_eq!(reader.run("SELECT max(v) FROM t"), (round - 1).to_string());
         node.database.history().publish_if_needed().unwrap();
         assert_eq!(node.database.wal_tip().unwrap(), Some(tip));

@@ -27,7 +27,8 @@ pub(super) fn open(dir: &Path) -> (Store, RecoveredDatabases) {
 pub(super) fn restart(dir: tempfile::TempDir, log: &[Transaction]) -> Node {
     let (store, mut recovered) = open(dir.path());
     assert!(recovered.set_aside.is_empty());
-    let database = recovered.databases.pop().unwrap_or_else(|| store.create_slot(&name()).unwrap());
+    let database =
+        recovered.databases.pop().unwrap_or_else(|| store.create_empty(&name()).unwrap());
     let durable = database.metadata().applied.index;
     for (index, transaction) in (1..).zip(log).skip(durable as usize) {
         database.apply_in_place(&transaction.ltx[..], entry(index)).unwrap();
@@ -173,7 +174,7 @@ fn the_mark_is_durable_before_an_entry_is_replayed() {
     let (_store, recovered) = open(copied.path());
     let database = &recovered.databases[0];
     let before = fs::read(database.directory().join("database")).unwrap();
-    database.ports().use_mark(Arc::new(FailingMark));
+    database.services().use_mark(Arc::new(FailingMark));
     let refused = database.apply_in_place(&next.ltx[..], entry(2));
     assert!(matches!(refused, Err(StoreError::Io { .. })));
     assert!(!refused.unwrap_err().is_damage());
@@ -268,7 +269,7 @@ fn a_damaged_file_is_found_and_set_aside() {
     assert!(store.databases().is_empty());
     assert_eq!(fs::read(aside.directory.join("database")).unwrap(), bytes);
 
-    let again = store.create_slot(&name()).unwrap();
+    let again = store.create_empty(&name()).unwrap();
     again.apply_in_place(&log[0].ltx[..], entry(1)).unwrap();
     again.checkpoints().make_durable(entry(1), 0).unwrap();
     let second = store.set_aside(&again, now, "again").unwrap();
@@ -298,7 +299,7 @@ fn a_damaged_record_sets_one_database_aside() {
     let first = origin.run("CREATE TABLE t(v)");
     let (store, _) = open(dir.path());
     let kept: Vec<_> = ["a", "b", "never"]
-        .map(|name| store.create_slot(&DatabaseName::new(name).unwrap()).unwrap())
+        .map(|name| store.create_empty(&DatabaseName::new(name).unwrap()).unwrap())
         .into_iter()
         .collect();
     for database in &kept[..2] {
@@ -325,7 +326,7 @@ fn a_damaged_record_sets_one_database_aside() {
     assert!(matches!(recovered.set_aside[0].1, StoreError::Record { .. }));
     assert_eq!(fs::read_dir(dir.path().join("dbs")).unwrap().count(), 1);
     // A slot number is not reused while anything may still refer to it.
-    assert!(store.create_slot(&name()).unwrap().slot() > recovered.databases[0].slot());
+    assert!(store.create_empty(&name()).unwrap().slot() > recovered.databases[0].slot());
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn the_mark_is_durable_before_pages_change_in_place() {
     let mut node = Node::from(&origin.run("CREATE TABLE t(v)"));
     let before = origin.image.clone();
     let next = origin.run("INSERT INTO t VALUES(randomblob(30000))");
-    node.database.ports().use_mark(Arc::new(FailingMark));
+    node.database.services().use_mark(Arc::new(FailingMark));
     assert!(matches!(node.in_place(&next), Err(StoreError::Io { .. })));
     node.check_file(&before);
     let mut changes = PageChanges::new(4096, (next.image.len() / 4096) as u32);

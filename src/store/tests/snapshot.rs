@@ -169,12 +169,12 @@ fn a_file_of_pages_is_installed_beneath_readers() {
         };
         assert!(matches!(install(rotten), Err(StoreError::Diverged { .. })));
         assert_eq!(node.database.position(), before);
-        let frames = node.database.wal().backfill().unwrap().0;
+        let frames = node.database.wal().frames_and_backfilled().unwrap().0;
         assert_eq!(install(file()).unwrap(), theirs.position);
         node.unlock_write();
         assert!(!came.exists());
         if wal {
-            let written = node.database.wal().backfill().unwrap().0 - frames;
+            let written = node.database.wal().frames_and_backfilled().unwrap().0 - frames;
             assert!(written < 9, "{written} frames for five pages and the first");
             reader.run("COMMIT");
         }

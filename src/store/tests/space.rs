@@ -58,7 +58,7 @@ fn run(command: &mut Command) -> std::io::Result<()> {
 fn reserved_space_can_be_overwritten_on_btrfs() {
     let disk = Btrfs::new().expect("this test needs root, btrfs-progs and a kernel with btrfs");
     let (store, _) = Store::open(&disk.path(), SystemTime::UNIX_EPOCH).unwrap();
-    let database = store.create_slot(&name()).unwrap();
+    let database = store.create_empty(&name()).unwrap();
     let mut origin = Origin::wal(4096);
     let many = "INSERT INTO t SELECT randomblob(4000) FROM pragma_function_list LIMIT 100";
     database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
@@ -85,7 +85,7 @@ fn reserved_space_can_be_overwritten_on_btrfs() {
 fn space_is_reserved_again_after_the_wal_was_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = Store::open(dir.path(), SystemTime::UNIX_EPOCH).unwrap();
-    let database = store.create_slot(&name()).unwrap();
+    let database = store.create_empty(&name()).unwrap();
     let mut origin = Origin::wal(4096);
     database.apply_in_place(&origin.run("CREATE TABLE t(v)").ltx[..], entry(1)).unwrap();
     let allocated_bytes = || database.files().unwrap().wal().metadata().unwrap().blocks() * 512;

@@ -109,7 +109,7 @@ impl World {
     /// `lock_wait` is over: EAGAIN. The leader keeps the node's place.
     pub fn lock_wait_over(&mut self, node: usize) {
         self.left.retreats -= 1;
-        self.step_gate(node, Event::TimeIsUp { id: REQUEST });
+        self.step_gate(node, Event::RequestTimerFired { id: REQUEST });
     }
 
     fn begin_write(&mut self, node: usize) {
@@ -192,7 +192,7 @@ impl World {
 
     pub fn refused(&mut self, node: usize, id: TransactionId) {
         self.tell(node, id, Told::Refused);
-        self.step_gate(node, Event::Refused);
+        self.step_gate(node, Event::CommitRefused);
     }
 
     pub fn outcome_open(&mut self, node: usize, id: TransactionId) {
@@ -256,7 +256,14 @@ impl World {
         self.nodes[node].database.bases.insert(index, commit.base);
         self.step_gate(
             node,
-            Event::Queued(Queued { entry, incarnation, new, page_size: PAGE_SIZE, payload, since }),
+            Event::RemoteTransaction(Queued {
+                entry,
+                incarnation,
+                position_after: new,
+                page_size: PAGE_SIZE,
+                payload,
+                since,
+            }),
         );
         let dooms = !self.is(Break::DoesNotDoom) && !self.is(Break::AppliesBeneathAHold);
         if let Some(hold) = &mut self.nodes[node].database.gate.hold
@@ -296,8 +303,8 @@ impl World {
         let Some(queued) = queued else { return };
         let head = database.head;
         let base = database.bases.remove(&queued.entry.index);
-        database.head = queued.new;
-        database.shown = queued.new;
+        database.head = queued.position_after;
+        database.shown = queued.position_after;
         if beneath {
             self.did_wrong(Wrong::AppliedBeneathAHold);
         }

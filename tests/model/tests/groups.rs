@@ -145,7 +145,7 @@ impl World {
             Some(sent) if broken != Some(Break::WithdrawalFailsAProposedCommit) => {
                 WithdrawnProposal::Undecided { id: ID, last_frame: sent.last_frame }
             }
-            _ => WithdrawnProposal::Refused,
+            _ => WithdrawnProposal::NotCommitted,
         };
         let (salts, last_frame) = (Salts::default(), self.end());
         self.withdrawn = Some(WithdrawnGroup { salts, base_frame, last_frame, proposal });
@@ -159,7 +159,8 @@ impl World {
                 let is_early = broken == Some(Break::CommitEndsBeforeItIsVisible);
                 let index = if is_early { 0 } else { index };
                 let accepted = WithdrawnProposal::Accepted { index, last_frame };
-                group.proposal = if is_accepted { accepted } else { WithdrawnProposal::Refused };
+                group.proposal =
+                    if is_accepted { accepted } else { WithdrawnProposal::NotCommitted };
             }
             Some(_) => {}
             None if is_accepted => {

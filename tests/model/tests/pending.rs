@@ -204,10 +204,10 @@ impl World {
                 for (database, frame) in self.sent_frames() {
                     self.heads[database] = (self.heads[database].0 + 1, frame);
                 }
-                self.pending.accept(Duration::ZERO);
+                self.pending.note_accepted(Duration::ZERO);
             }
-            Verdict::Refused(Refusal::Abandoned) => self.pending.abandon(),
-            Verdict::Refused(_) => self.pending.refuse(),
+            Verdict::Refused(Refusal::Abandoned) => self.pending.note_abandoned(),
+            Verdict::Refused(_) => self.pending.note_refused(),
         }
     }
 
@@ -216,7 +216,7 @@ impl World {
         let sent = self.sent_sequence.map_or_default(|_| self.sent_frames());
         self.pending = Pending::resume(
             self.pending.newest_change(),
-            self.pending.progress().changes_safe_up_to,
+            self.pending.progress().changes_settled_up_to,
         );
         for (database, frame) in &sent {
             self.pending.add_sent_commit(&name(*database), frames(*frame), Duration::ZERO);
@@ -299,14 +299,14 @@ impl Model for Commits {
                 let place = frames(next.history.len() as u32);
                 match made {
                     Made::Commit(at) => next.pending.add_commit(&name(at), place, Duration::ZERO),
-                    Made::Record => next.pending.add_record(),
+                    Made::Record => next.pending.note_file_change(),
                 }
             }
             Action::Answer => {
                 next.answer = Some((world.pending.newest_change(), world.history.len()));
             }
             Action::TakeBundle => {
-                next.pending.send(Duration::ZERO)?;
+                next.pending.mark_sent(Duration::ZERO)?;
                 let with_base = |(at, frame): (usize, u32)| (at, world.heads[at].0, frame);
                 let commits = next.sent_frames().into_iter().map(with_base).collect();
                 let last_record =
@@ -338,7 +338,7 @@ impl Model for Commits {
             }
             Action::LearnVerdict => next.learn(world.state.verdict(id(world.sent_sequence?))?),
             Action::Crash => next.crash(),
-            Action::Expire => next.take(Step::Release { failure: None }),
+            Action::Expire => next.take(Step::GiveUpGrant { failure: None }),
         }
         Some(next)
     }
@@ -351,8 +351,11 @@ impl Model for Commits {
             Property::always(NO_LOST_ACK, |model: &Self, world: &World| {
                 let progress = world.pending.progress();
                 let trusts = model.0 == Some(Break::GateTrustsAnyBundle);
-                let settled =
-                    if trusts { progress.commits_safe_up_to } else { progress.changes_safe_up_to };
+                let settled = if trusts {
+                    progress.commits_settled_up_to
+                } else {
+                    progress.changes_settled_up_to
+                };
                 world
                     .answer
                     .is_none_or(|(mark, changes)| settled < mark || world.logged.len() >= changes)

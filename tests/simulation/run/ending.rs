@@ -76,8 +76,8 @@ impl World {
                     "n{node} {}: stands at {}, head {}, {} behind, writer {:?}, {:?} applied {:?}",
                     database.name,
                     database.store().position(),
-                    database.store().head(),
-                    database.state().behind(),
+                    database.store().committed_position(),
+                    database.state().queued_entries(),
                     database.writer().and_then(|writer| writer.pid),
                     status.role,
                     status.applied

@@ -183,7 +183,7 @@ impl Adoption {
 
     /// Fails an addition if something listens on the command's `--to` addresses. The user has to stop that first.
     async fn check_command_is_stopped(&self) -> Result<(), GuardError> {
-        match first_accepting(&self.settings.to).await {
+        match first_accepting(&self.settings.app_addresses).await {
             Some(address) if self.is_addition() => Err(GuardError::TargetInUse(address)),
             _ => Ok(()),
         }
@@ -217,7 +217,7 @@ impl Adoption {
         definition.places =
             self.places.iter().map(|(place, _)| place.path_on_mount.clone()).collect();
         let options = &mut definition.options;
-        options.data = Some(self.settings.data());
+        options.data = Some(self.settings.app_directory());
         options.user.clone_from(&self.settings.user);
         // Other machines do not derive the places of units or of a command again, so `--replicate` has to name them all.
         // Those of a project follow from its Compose file.

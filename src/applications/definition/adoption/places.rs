@@ -93,7 +93,7 @@ impl Adoption {
         &mut self,
         previous_places: &[PathBuf],
     ) -> Result<(), GuardError> {
-        let data = self.settings.data();
+        let data = self.settings.app_directory();
         // An interrupted addition leaves a marker with its node's name. Only that node may overwrite the partial copy.
         // On any other node, `check_complete` fails because of the marker.
         let interrupted_on = if self.is_addition() { begun_on(&data) } else { None };
@@ -251,7 +251,7 @@ impl Adoption {
         let needed = self.size_to_copy().bytes;
         // The partial copy of an interrupted addition takes up space that is freed when it is replaced, so skip the
         // check.
-        if needed <= free || begun_on(&self.settings.data()).is_some() {
+        if needed <= free || begun_on(&self.settings.app_directory()).is_some() {
             return Ok(());
         }
         Err(GuardError::Input(format!(

@@ -16,7 +16,7 @@ impl Adoption {
         previous: Option<&Definition>,
         adoption_options: AdoptionOptions,
     ) -> Result<(), GuardError> {
-        let Some((project, model_and_layout)) = self.payload.planned_project() else {
+        let Some((project, model_and_layout)) = self.payload.project_with_layout() else {
             return Ok(());
         };
         let uses_container_images = self.is_addition() || adoption_options.uses_container_images;
@@ -41,7 +41,7 @@ impl Adoption {
         }
         bundle.check_readable(&self.settings.name).await?;
         if !self.is_addition() && !adoption_options.is_forced {
-            bundle.check_no_older_image(&self.settings.data())?;
+            bundle.check_no_older_image(&self.settings.app_directory())?;
         }
         let facts = &mut self.inspection.stored_facts;
         if !uses_container_images {

@@ -139,11 +139,11 @@ impl Adoption {
     /// if it can. The guard holds clients back with a firewall, which does not cover Unix sockets.
     pub fn obstacle_to_holding_clients(&self) -> Option<&'static str> {
         let observed = Some(&self.inspection.stored_facts);
-        if let Some(why) = holding::obstacle(&self.settings, &self.payload, observed) {
+        if let Some(why) = holding::obstacle_to_trial(&self.settings, &self.payload, observed) {
             Some(why)
-        } else if holding::shared_socket(&self.payload).is_some() {
+        } else if holding::listener_open_to_others(&self.payload).is_some() {
             Some("other users can reach its Unix socket")
-        } else if holding::outside_socket(&self.payload.processes()).is_some() {
+        } else if holding::connection_to_other_program(&self.payload.processes()).is_some() {
             Some("it is connected to the Unix socket of another program")
         } else {
             None

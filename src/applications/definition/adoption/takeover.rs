@@ -44,7 +44,7 @@ impl Adoption {
     /// has got from `release`, its number in the application's history, and from `revision`, a counter that the cluster
     /// increments when it approves the new definition.
     pub fn undo_plan(&self, release: u64, revision: u64) -> UndoPlan {
-        let data = self.settings.data();
+        let data = self.settings.app_directory();
         UndoPlan {
             release,
             revision,
@@ -65,7 +65,7 @@ impl Adoption {
         definition: &mut Definition,
         progress: Progress<'_>,
     ) -> Result<Transfer, GuardError> {
-        let data = self.settings.data();
+        let data = self.settings.app_directory();
         self.payload.create_directory(&data).map_err(failed("create", &data))?;
         // Until an added application first starts, a marker file in its directory says that this node's copy is incomplete.
         let kind = if self.is_addition() && !self.places.is_empty() {
@@ -134,14 +134,15 @@ impl Adoption {
         if !has_owned_files || !will_use_them_here {
             return Ok(());
         }
-        let data = self.settings.data();
+        let data = self.settings.app_directory();
         let skipped = transfer.copies();
-        owners::adopt(&data, facts, &skipped).map_err(failed("change the owners in", &data))
+        owners::renumber_owners(&data, facts, &skipped)
+            .map_err(failed("change the owners in", &data))
     }
 
     /// Copies the places that had no files at the time of the plan, and have got some since, perhaps during the stop.
     fn copy_new_files(&self, progress: Progress<'_>) -> Result<(), GuardError> {
-        let data = self.settings.data();
+        let data = self.settings.app_directory();
         for (place, content) in &self.places {
             if *content == InitialContent::Empty
                 && let Some(source) = &place.usual_path
@@ -160,7 +161,7 @@ impl Adoption {
         FilesInContainer { container, directory, .. }: &FilesInContainer<'_>,
         progress: Progress<'_>,
     ) -> Result<(), GuardError> {
-        let target = self.settings.data().join(&place.path_on_mount);
+        let target = self.settings.app_directory().join(&place.path_on_mount);
         let scratch = Installation::new(&self.settings.name).scratch_directory();
         let extract_and_copy = || {
             // An addition has made the snapshot at the stop, and an update makes it here. `docker cp` would fail on the

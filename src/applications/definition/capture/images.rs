@@ -99,7 +99,7 @@ pub(super) async fn choose_images(
         let name = config.image(service);
         let container = containers.and_then(|containers| containers.container_of(service));
         let container =
-            container.filter(|container| container.is_running() || container.is_guarded());
+            container.filter(|container| container.is_running() || container.has_override());
         let name_or_id = container.map_or(&name, |container| &container.image);
         let Some(image) = Image::find(docker, name_or_id).await? else { continue };
         // Several services may name one image. The first decides, unless a later one has a container with a known image.

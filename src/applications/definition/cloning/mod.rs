@@ -127,7 +127,7 @@ impl Cloning {
         let (cloned, others): (Vec<_>, Vec<_>) = options.unit.drain(..).partition(|unit| {
             Some(unit) == main.as_ref() || (unit.is_service() && long_running.contains(&unit.0))
         });
-        cloned.iter().try_for_each(units::check)?;
+        cloned.iter().try_for_each(units::check_clonable)?;
         self.notes.extend(others.iter().map(|unit| format!("{} is not cloned", unit.0)));
 
         let rename = |unit: &Unit| units::name_of_clone(clone_name, unit);

@@ -64,7 +64,7 @@ impl Handback {
     fn copy_project_places(&self, progress: Progress<'_>) -> Result<(), GuardError> {
         for place in &self.payload.places {
             let target = self.target_of(place);
-            let source = self.settings.data().join(&place.path_on_mount);
+            let source = self.settings.app_directory().join(&place.path_on_mount);
             if source.exists() {
                 // If the whole project directory is a place, its copy replaces the files that were just unpacked.
                 let entries = fs::read_dir(&target).into_iter().flatten().flatten();

@@ -47,11 +47,11 @@ impl Handback {
         let payload = Payload::resolve(&settings).await?;
         let mut usual_paths = payload.places.iter().filter_map(|place| place.usual_path.as_ref());
         // A clone is a test copy of another application, which owns the usual paths.
-        let is_clone = settings.mode.origin().is_some();
+        let is_clone = settings.mode.clone_spec().is_some();
         if is_clone {
             let why = format!(
                 "a clone cannot be handed back; copy {} instead",
-                settings.data().display()
+                settings.app_directory().display()
             );
             return Err(GuardError::Usage(why));
         }
@@ -71,8 +71,7 @@ impl Handback {
     }
 
     /// The places whose usual paths get the present data, each with that path. A Compose project has none.
-    // RENAME replaced -> places_with_usual_paths
-    pub fn replaced(&self) -> impl Iterator<Item = (&Place, &PathBuf)> {
+    pub fn places_with_usual_paths(&self) -> impl Iterator<Item = (&Place, &PathBuf)> {
         let places = if self.payload.project().is_none() { &self.payload.places[..] } else { &[] };
         places.iter().filter_map(|place| Some((place, place.usual_path.as_ref()?)))
     }
@@ -101,12 +100,12 @@ impl Handback {
     /// Copies the data of a service or a command to the destination and to the usual paths. Returns the command that
     /// enables and starts the service, or `None` if the application is a command.
     fn copy_places(&self, progress: Progress<'_>) -> Result<Option<String>, GuardError> {
-        let data = self.settings.data();
+        let data = self.settings.app_directory();
         // If the owners' names were recorded, first give the files on the mount the uids and gids that these names have
         // on this machine. The copies inherit them.
         if let Some(recorded) = self.payload.observation_with_owners() {
             let skipped_paths = &[];
-            owners::adopt(&data, recorded, skipped_paths)
+            owners::renumber_owners(&data, recorded, skipped_paths)
                 .map_err(failed("change the owners in", &data))?;
         }
         copy_all(&self.settings.name, &data, &self.destination, progress)?;
@@ -114,7 +113,7 @@ impl Handback {
         if let Some(local_directory) = &self.payload.takeover_directory {
             usual_paths::give_back(local_directory, OwnFiles::LeaveAside)?;
         }
-        for (place, usual_path) in self.replaced() {
+        for (place, usual_path) in self.places_with_usual_paths() {
             free_usual_path(usual_path)?;
             let copy = self.destination.join(&place.path_on_mount);
             if copy.exists() {

@@ -111,7 +111,7 @@ impl ContainerLayers {
             // A file matters unless it is below a decided path, or is disposable: a log, a cache or a temporary file.
             let (written_at_start, data): (Vec<_>, Vec<_>) = files
                 .iter()
-                .filter(|file| file.matters(decided))
+                .filter(|file| file.needs_decision(decided))
                 .partition(|file| is_written_at_start(layer, file));
             report.undecided.extend(directories_of(data.into_iter()));
 

@@ -27,7 +27,7 @@ use litefs_py_guard::survey::{Survey, outermost};
 /// The owner of a new command's data, as whom the command runs by default. Returns `None` if that is the current user,
 /// or if there is no data yet.
 pub(super) fn owner_of_data(settings: &Settings) -> Result<Option<String>, GuardError> {
-    let data_directory = [settings.data()];
+    let data_directory = [settings.app_directory()];
     let data_roots = if settings.path_choices.replicate.is_empty() {
         &data_directory[..]
     } else {
@@ -112,7 +112,7 @@ impl Inspection {
         // only the user is known.
         let (users, caches, likely_directories) = match units {
             Some(units) => (
-                units.users(),
+                units.named_users(),
                 units.caches(),
                 collect_path_evidence(units, &self.processes).named_directories(),
             ),

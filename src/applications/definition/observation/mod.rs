@@ -137,7 +137,7 @@ impl Inspection {
         }
         self.note_limits_of_confinement(settings, payload);
         // A payload that was just resolved has its Compose configuration, so this holds for every project.
-        if let Some((project, (model, layout))) = payload.planned_project() {
+        if let Some((project, (model, layout))) = payload.project_with_layout() {
             self.observe_project(project, model, layout, &settings.name).await?;
         }
         Ok(())

@@ -192,7 +192,7 @@ impl Inspection {
             let is_shared =
                 |network: &&String| model.config.named_networks().any(|(ours, _)| ours == *network);
             if let Some(network) = neighbour.networks().find(is_shared)
-                && !neighbour.is_guarded()
+                && !neighbour.has_override()
                 && !neighbour.is_one_off()
             {
                 self.notes.push(format!("the container {name} is in its network {network}, and will not move along unless you add it too"));

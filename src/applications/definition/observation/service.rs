@@ -160,7 +160,7 @@ fn possible_fixed_ports(pids: &[u32], settings: &Settings, facts: &Observed) -> 
         pids.iter().filter(is_top).flat_map(of_process).chain(facts.settings_files.iter().cloned());
     let mut numbers = facts.port_numbers();
     // `--to` has the addresses on which the user says that the application listens.
-    numbers.extend(settings.to.iter().map(std::net::SocketAddr::port));
+    numbers.extend(settings.app_addresses.iter().map(std::net::SocketAddr::port));
     for content in files.filter_map(|file: PathBuf| std::fs::read(file).ok()) {
         numbers.extend(numbers_in(&String::from_utf8_lossy(&content)));
     }

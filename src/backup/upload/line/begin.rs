@@ -146,7 +146,7 @@ impl FullCopy {
             name: unique_name(time_ms),
             incarnation: present.incarnation,
             began_ms: time_ms,
-            first: txid,
+            first_txid: txid,
             full_copy_txid,
             full_copy_ms,
             position: present.position,

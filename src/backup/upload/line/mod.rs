@@ -32,7 +32,7 @@ use self::block_uploads::BlockUploads;
 use super::job::UploadContext;
 use super::levels::{Level, due_levels};
 use super::local_file::LocalFile;
-use crate::cluster::{ChangeTracker, DatabaseVersion, Pause, ReadTransaction};
+use crate::cluster::{ChangeTracker, DatabaseVersion, PauseGuard, ReadTransaction};
 use crate::error::BackupError;
 use crate::layout::{BRIDGE_LEVEL, FileName};
 use litefs_py_base::DatabaseName;
@@ -98,7 +98,7 @@ impl LineWriter {
     pub fn extend(
         &mut self,
         context: &UploadContext,
-        pause: Option<Pause>,
+        pause: Option<PauseGuard>,
     ) -> Result<ExtendOutcome, BackupError> {
         // Begin a read transaction. The tracker reports each changed page only once, even if the read fails, so the
         // levels get the pages before the result is looked at.

@@ -86,7 +86,7 @@ impl KeptStateJobs {
             // A test restore may have marked a copy as damaged while the job ran. That mark must not be overwritten.
             for content in copies.iter().filter_map(|copy| copy.content.as_ref()) {
                 if content.is_damaged {
-                    mark_damaged(&mut chain, &content.file);
+                    mark_damaged(&mut chain, &content.pages_stem);
                 }
             }
             *copies = chain;

@@ -52,7 +52,7 @@ impl UploadSession {
         for file in &findings.incomplete_copies {
             let copies = self.catalog.change(&DatabaseName::tree()).copies.iter_mut();
             for content in copies.filter_map(|copy| copy.content.as_mut()) {
-                content.lacks_blocks |= content.file == *file;
+                content.lacks_blocks |= content.pages_stem == *file;
             }
         }
     }

@@ -48,7 +48,7 @@ use super::pending_moments::PendingMoments;
 use super::predecessor::Predecessor;
 use super::removals::Removals;
 use super::retention::Retention;
-use crate::cluster::{Committed, Pause};
+use crate::cluster::{CommittedVersions, PauseGuard};
 use crate::error::BackupError;
 use crate::layout::{Catalog, Moment};
 use litefs_py_base::DatabaseName;
@@ -72,7 +72,7 @@ pub struct UploadSession {
     catalog_written_ms: i64,
 
     /// The states that the target should have: the cluster's committed ones, as [`Self::find_pending`] last read them.
-    wanted: Committed,
+    wanted: CommittedVersions,
     /// When `wanted` was read. It identifies the latest round.
     round_began: Instant,
     /// The databases of which the target lacks the wanted state.
@@ -116,7 +116,7 @@ impl UploadSession {
             predecessor,
             inherited: BTreeSet::new(),
             removal_statuses: HashMap::new(),
-            wanted: Committed::default(),
+            wanted: CommittedVersions::default(),
             round_began: Instant::now(),
             moments,
             retention: Retention::new(&catalog, context.cluster.now_ms()),
@@ -174,7 +174,7 @@ impl UploadSession {
     ///
     /// Only an upload that extends a line reads at once. One that begins a line first makes requests to the target, for
     /// which commits must not wait. If its database changes meanwhile, the moment is recorded as lacking that database.
-    pub fn take_moment(&mut self, settings: &BackupSettings) -> Option<Pause> {
+    pub fn take_moment(&mut self, settings: &BackupSettings) -> Option<PauseGuard> {
         let extends_lines = self.pending.queued().any(|name| self.writers.contains_key(name));
         // A pause also waits until the tree has all changes of files that are in the Raft log.
         let needs_pause = extends_lines || self.wanted.tree_is_behind_log;
@@ -204,7 +204,7 @@ impl UploadSession {
 
     /// Returns the next job that can begin: a removal, an upload, or else one for the kept states. An upload gets a
     /// clone of `pause`.
-    pub fn next_job(&mut self, pause: Option<&Pause>) -> Option<Job> {
+    pub fn next_job(&mut self, pause: Option<&PauseGuard>) -> Option<Job> {
         let now_ms = self.context.cluster.now_ms();
         if let Some(removal) = self.removals.next_job(self.catalog.summary.claim, now_ms) {
             return Some(removal);

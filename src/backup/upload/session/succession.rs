@@ -40,7 +40,7 @@ impl UploadSession {
             handed_over = handover.lines;
         }
 
-        let at_election = self.context.cluster.inherited_from(claim.term);
+        let at_election = self.context.cluster.versions_at_election(claim.term);
         let mut reopened = Vec::new();
         // A line is stale if it may hold the history of another cluster, from which this one has taken the backup.
         for (name, line) in

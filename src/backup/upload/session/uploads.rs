@@ -19,7 +19,7 @@ use std::time::Instant;
 
 use super::pending::{Backlog, RunningUpload, is_busy};
 use super::{FULL_COPY_PERIOD_MS, UploadSession};
-use crate::cluster::{DatabaseVersion, Pause};
+use crate::cluster::{DatabaseVersion, PauseGuard};
 use crate::error::BackupError;
 use crate::upload::job::{Job, Upload};
 use crate::upload::line::LineWriter;
@@ -72,7 +72,7 @@ impl UploadSession {
     pub(super) fn start_upload(
         &mut self,
         database: DatabaseName,
-        pause: Option<&Pause>,
+        pause: Option<&PauseGuard>,
         now_ms: i64,
     ) -> Option<Job> {
         let wanted = *self.wanted.databases.get(&database)?;

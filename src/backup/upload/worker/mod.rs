@@ -32,7 +32,7 @@ use super::claim::ClaimState;
 use super::job::UploadContext;
 use super::session::UploadSession;
 use super::uploader::{Event, HANDOVER_TIMEOUT, NamingAnswer, UploadProgress, spawn};
-use crate::cluster::{Cluster, Pause};
+use crate::cluster::{Cluster, PauseGuard};
 use crate::error::BackupError;
 use crate::storage::Target;
 use litefs_py_base::engine::Naming;
@@ -221,13 +221,13 @@ impl Worker {
     ///
     /// `pause` is a guard that holds back the applications' commits. Each upload gets a clone, and drops it when it has
     /// begun to read its database, so that all databases are read as of the same moment.
-    fn advance_round(&mut self, pause: Option<Pause>) -> Result<(), BackupError> {
+    fn advance_round(&mut self, pause: Option<PauseGuard>) -> Result<(), BackupError> {
         self.start_jobs(pause.as_ref())?;
         drop(pause);
         if self.running_jobs == 0 { self.record_progress(RoundState::Finished) } else { Ok(()) }
     }
 
-    fn start_jobs(&mut self, pause: Option<&Pause>) -> Result<(), BackupError> {
+    fn start_jobs(&mut self, pause: Option<&PauseGuard>) -> Result<(), BackupError> {
         while let Some(session) = &mut self.session
             && self.running_jobs < jobs_max(session)
             && let Some(mut job) = session.next_job(pause)

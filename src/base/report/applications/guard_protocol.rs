@@ -33,7 +33,9 @@ use std::net::{IpAddr, SocketAddr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{APPLICATIONS_MAX, ApplicationOptions, TEXT_BYTES_MAX, check_guard, is_valid_name};
+use super::{
+    APPLICATIONS_MAX, ApplicationOptions, TEXT_BYTES_MAX, check_registration, is_valid_name,
+};
 
 /// How many entries each list of texts in a report may have: [`GuardReport::gaps`], [`GuardFindings::notes`] and
 /// [`GuardFindings::left_behind`].
@@ -118,7 +120,7 @@ impl GuardReport {
         {
             return Err("there are at most 4 gaps; a gap or an obstacle is one line of 256 bytes");
         }
-        check_guard(name, &self.options, self.version.as_deref()).map_err(|fault| fault.why)
+        check_registration(name, &self.options, self.version.as_deref()).map_err(|fault| fault.why)
     }
 }
 

@@ -87,8 +87,7 @@ impl OptionFault {
 
 /// Checks the name, the options and the version that a guard wants to put into the Raft log. The error says what is
 /// allowed.
-// RENAME check_guard -> check_registration
-pub fn check_guard(
+pub fn check_registration(
     name: &str,
     options: &ApplicationOptions,
     version: Option<&str>,

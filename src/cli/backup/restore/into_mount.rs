@@ -43,7 +43,7 @@ pub(super) fn restore(
         .map(|application| local_node::open(node, &application.name))
         .collect::<Result<Vec<_>, _>>()?;
     let affected = RestoreOperations::begin(&app_contexts, &status).map_err(Failure::from)?;
-    let restored_state = &contents.joint;
+    let restored_state = &contents.joint_plan;
     let notes = affected.notes(restored_state.time_ms);
     back_up_and_stop(&affected, contents, mount, args)?;
 
@@ -89,7 +89,7 @@ fn back_up_and_stop(
     }
     let has_backup = undo_backup.is_ok();
     if let Err(failure) =
-        affected.stop_and_save(contents.joint.time_ms, has_backup).map_err(Failure::from)
+        affected.stop_and_save(contents.joint_plan.time_ms, has_backup).map_err(Failure::from)
     {
         affected.start_unchanged(&failure.message);
         return Err(failure.into());

@@ -229,7 +229,7 @@ fn restore(
     };
     let owner = if needs_owner { OwnerLookup::Always } else { OwnerLookup::IfCheap };
     let mut contents = find(source, workspace, requested_path, at_ms, position, owner)?;
-    let cluster_state = &contents.joint;
+    let cluster_state = &contents.joint_plan;
     warn_if_no_common_state(source, cluster_state);
 
     // Write the contents.

@@ -68,7 +68,7 @@ impl Report<'_> {
     /// After `restore shop --as copy`, the root is `copy`. For the path `copy/shop.db`, the result then has the
     /// `original` `shop/shop.db`, and the `file` `/litefs/copy/shop.db`.
     pub fn result_for(&self, path: &Path) -> Restored {
-        let Contents { items, joint: restored_state, root, .. } = self.contents;
+        let Contents { items, joint_plan: restored_state, root, .. } = self.contents;
         // A database's plan has the position and the time to which it was restored. Anything else has the tree's.
         let plan = match items.get(path) {
             Some(Item::Database(_, plan, _)) => Some(plan),

@@ -158,8 +158,7 @@ impl Arbiter {
 
     /// Sets how long a node's locks are kept for its next daemon. Zero means that no daemon can resume its
     /// applications.
-    // RENAME set_return_time -> set_restart_grace
-    pub fn set_return_time(&self, node: NodeId, time: Duration) {
+    pub fn set_restart_grace(&self, node: NodeId, time: Duration) {
         self.restart_graces.lock().insert(node, time);
     }
 

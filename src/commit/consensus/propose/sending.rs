@@ -125,7 +125,7 @@ impl Proposer {
             if let Some(staged) =
                 command.single_commit().and_then(|it| StagedPayload::from_payload(&it.payload))
             {
-                staged.keep(&self.group);
+                staged.postpone_removal(&self.group);
             }
             let latest = *leadership.borrow_and_update();
             // Send the command once, and choose how long to wait before the next attempt.

@@ -63,7 +63,7 @@ impl PendingQueues {
 
     /// The uncommitted records that a change at this path must not overtake, each with its application's directory.
     fn records_with_directories(&self, path: &[u8]) -> Vec<(String, UncommittedRecords)> {
-        let mut records = self.context.records().map_or_default(|store| store.uncommitted());
+        let mut records = self.context.record_store().map_or_default(|store| store.uncommitted());
         // Within an application's directory, only the records of that directory count.
         if !records.is_empty() && self.context.applications.borrow().owner_of(path).is_some() {
             records.retain(|(directory, _)| is_within(path, directory.as_bytes()));
@@ -103,8 +103,10 @@ impl PendingQueues {
                 if is_within(path, directory.as_bytes()) && records.bytes <= BATCH_BYTES_MAX =>
             {
                 // This gives `None` only if the records have been committed since they were listed.
-                let announced =
-                    self.context.records().and_then(|store| store.announce_batch(records.epoch));
+                let announced = self
+                    .context
+                    .record_store()
+                    .and_then(|store| store.announce_batch(records.epoch));
                 Ok(announced.map(|announced| announced.batch))
             }
             _ => Err(earlier.into_iter().map(|(_, records)| records).collect()),

@@ -36,7 +36,7 @@ impl PendingQueues {
         database: &DatabaseName,
         bytes: u64,
     ) -> Option<Arc<PendingChanges>> {
-        let queue = self.counted_queue(epoch).filter(|queue| queue.admits(bytes))?;
+        let queue = self.queue_with_write_behind(epoch).filter(|queue| queue.admits(bytes))?;
         (!self.is_suspended(database)).then_some(queue)
     }
 

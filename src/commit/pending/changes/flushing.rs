@@ -26,7 +26,7 @@ impl PendingChanges {
         let last_commit = self.update(|state| state.pending.note_waiter(change_number, waiter))?;
         let mut progress = self.progress.subscribe();
         Some(Box::pin(async move {
-            let is_committed = |progress: &Progress| progress.commits_safe_up_to >= last_commit;
+            let is_committed = |progress: &Progress| progress.commits_settled_up_to >= last_commit;
             let outcome =
                 progress.wait_for(|progress| is_committed(progress) || progress.is_refused).await;
             outcome.is_ok_and(|progress| is_committed(&progress))

@@ -46,7 +46,7 @@ impl PendingChanges {
 
     /// Syncs the records to this node's disk once.
     pub(super) async fn sync_records(&self) {
-        if let Some(store) = self.context.records() {
+        if let Some(store) = self.context.record_store() {
             let _panicked = tokio::task::spawn_blocking(move || store.sync_to_disk()).await;
         }
     }

@@ -57,7 +57,7 @@ impl PendingChanges {
     /// Sends what is due now, or sets the timer for it.
     pub(super) fn send_if_due(self: &Arc<Self>, state: &mut State) {
         let now = self.now();
-        let due = match self.context.records() {
+        let due = match self.context.record_store() {
             // No commit is pending, and no records are on their way.
             Some(store) if state.pending.may_send_records() => {
                 self.send_records_if_due(state, &*store, now)
@@ -93,7 +93,7 @@ impl PendingChanges {
         if due > now {
             return Some(due);
         }
-        state.pending.send(now);
+        state.pending.mark_sent(now);
         // A batch is all uncommitted records, in the form for the log. The queue's lock is held, so no change is added
         // between the two calls, and the bundle has all changes up to one moment. That is also why it has no size limit.
         let batch = store.announce_batch(self.epoch).map(|it| it.batch);
@@ -147,7 +147,7 @@ impl PendingChanges {
                 }
                 this.update(|State { pending, databases, sent_id, .. }| {
                     *sent_id = None;
-                    pending.accept(this.now());
+                    pending.note_accepted(this.now());
                     pending.note_records_decided(last_record);
                     databases.retain(|name, _| pending.has_commits_of(name));
                 });
@@ -156,7 +156,7 @@ impl PendingChanges {
             Event::Verdict { verdict: Verdict::Refused(Refusal::Abandoned), .. }
             | Event::NotProposed => this.update(|state| {
                 state.sent_id = None;
-                state.pending.abandon();
+                state.pending.note_abandoned();
             }),
             Event::Verdict { verdict: Verdict::Refused(reason), .. } => {
                 tracing::warn!(epoch = this.epoch, %id, %reason, "commits that had returned are refused");
@@ -173,7 +173,7 @@ impl PendingChanges {
         let databases = {
             let state = &mut *self.state.lock();
             state.sent_id = None;
-            state.pending.refuse();
+            state.pending.note_refused();
             std::mem::take(&mut state.databases)
         };
         databases.values().filter_map(Weak::upgrade).for_each(PendingDatabase::refuse);
@@ -255,7 +255,7 @@ impl PendingChanges {
                 return true;
             }
         }
-        let Some(store) = self.context.records() else { return false };
+        let Some(store) = self.context.record_store() else { return false };
         store.fold_into_tree().await
     }
 }

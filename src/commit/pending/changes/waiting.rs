@@ -73,10 +73,11 @@ impl PendingChanges {
 
     /// Turns all writes to open files in the application's directory into records or transactions.
     async fn publish_drafts(&self) -> Result<(), Unsettled> {
-        let is_published = match (self.context.drafts(), self.context.directory_of(self.epoch)) {
-            (Some(drafts), Some(directory)) => drafts.publish_drafts(directory).await,
-            _ => false,
-        };
+        let is_published =
+            match (self.context.draft_source(), self.context.directory_of(self.epoch)) {
+                (Some(drafts), Some(directory)) => drafts.publish_drafts(directory).await,
+                _ => false,
+            };
         // After the epoch's end, its drafts go to `lost+found`. Publishing then finds nothing to do and succeeds,
         // although the writes are lost. So the end of the epoch takes precedence over the result.
         if self.context.has_ended(self.epoch) {
@@ -90,7 +91,7 @@ impl PendingChanges {
 
     /// Settles the commits and records up to `change_number`. Usually one bundle is enough for that.
     async fn settle_logged(self: &Arc<Self>, change_number: u64) -> Result<(), Unsettled> {
-        let is_settled = || self.progress.borrow().changes_safe_up_to >= change_number;
+        let is_settled = || self.progress.borrow().changes_settled_up_to >= change_number;
         if !is_settled()
             && let Some(committed) = self.flush_commits(change_number, Waiter::Response)
         {
@@ -109,7 +110,7 @@ impl PendingChanges {
             committed.await;
         }
         let records = {
-            let store = self.context.records().ok_or(Unsettled::NotYet)?;
+            let store = self.context.record_store().ok_or(Unsettled::NotYet)?;
             self.uncommitted_records(&*store)
         };
         // A record is *decided* once it is committed or has gone to `lost+found`.

@@ -62,10 +62,10 @@ impl Draft {
         // The higher serial number tells the next daemon which of the two drafts is the newer one.
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
-        new.state.users = std::mem::take(&mut self.state.users);
+        new.state.handle_details = std::mem::take(&mut self.state.handle_details);
         // `rewrites` says that a handle's writes depend on no earlier version, because it was opened with `O_TRUNC`.
         // That ends for a handle that can also read, because it can read the new base.
-        for opener in new.state.users.openers.values_mut() {
+        for opener in new.state.handle_details.openers.values_mut() {
             opener.rewrites &= !opener.is_read_write;
         }
         // Changes of other nodes that the programs have not read must still not be overwritten.

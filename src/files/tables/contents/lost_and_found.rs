@@ -45,7 +45,7 @@ impl Contents<'_> {
             None => self.entries.insert(directory, &name, version.permissions, b"")?,
         };
         entry.mtime_ns = version.mtime_ns;
-        self.set(&mut entry, pieces, version.size)?;
+        self.set_new_version(&mut entry, pieces, version.size)?;
         Ok(String::from_utf8_lossy(&self.entries.path(entry.id)?).into_owned())
     }
 

@@ -56,8 +56,7 @@ impl<'a> Contents<'a> {
     }
 
     /// Gives the file a new version with these pieces. It fails if one of them has expired.
-    // RENAME set -> set_new_version
-    pub fn set(&self, entry: &mut Entry, pieces: &[PieceId], size: u64) -> Result<()> {
+    pub fn set_new_version(&self, entry: &mut Entry, pieces: &[PieceId], size: u64) -> Result<()> {
         check_size(size)?;
         self.set_pieces(entry.id, pieces)?;
         entry.version = self.transaction.next_number()?;
@@ -120,8 +119,7 @@ impl<'a> Contents<'a> {
 
     /// Returns the offset in this node's draft with this stamp up to which its bytes are appended to the file. `None`
     /// means that none are. A retry continues from there.
-    // RENAME appended -> appended_up_to
-    pub fn appended(&self, file: FileId, stamp: i64) -> Result<Option<u64>> {
+    pub fn appended_up_to(&self, file: FileId, stamp: i64) -> Result<Option<u64>> {
         let size = self.transaction.value(
             "SELECT size FROM appends WHERE file = ? AND node = ? AND stamp = ?",
             [file, self.transaction.node(), stamp],
@@ -154,7 +152,7 @@ impl<'a> Contents<'a> {
         }
         self.note_appended(entry.id, stamp, draft_size)?;
         entry.stamp = stamp;
-        self.set(entry, &pieces, entry.size + bytes.len() as u64)
+        self.set_new_version(entry, &pieces, entry.size + bytes.len() as u64)
     }
 
     /// Examines the next `count` files after the id `after`. Returns the paths of those that use one of `blocks`, and
@@ -199,7 +197,8 @@ mod tests {
         tables.contents().append(&mut file, b"two", (7, 6)).unwrap();
         let pieces = tables.entries().pieces(file.id).unwrap();
         assert_eq!(tables.pieces().read(pieces[0]).unwrap(), b"onetwo");
-        let appended = |node, stamp| on(&sql, node, 0).contents().appended(file.id, stamp).unwrap();
+        let appended =
+            |node, stamp| on(&sql, node, 0).contents().appended_up_to(file.id, stamp).unwrap();
         assert_eq!([appended(1, 7), appended(1, 8), appended(2, 7)], [Some(6), None, None]);
     }
 }

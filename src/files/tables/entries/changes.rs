@@ -345,7 +345,10 @@ mod tests {
                 assert_eq!((found.id, found.extra_names), (file.id, others));
                 tables.entries().remove(&found, ExpectedKind::File).unwrap();
                 assert_eq!(tables.entries().children(ROOT).unwrap().len(), others as usize);
-                assert_eq!(tables.entries().named(file.id).unwrap().is_some(), others > 0);
+                assert_eq!(
+                    tables.entries().get_unless_removed(file.id).unwrap().is_some(),
+                    others > 0
+                );
             }
         }
     }

@@ -110,8 +110,7 @@ impl<'a> Entries<'a> {
     }
 
     /// Returns the entry with this id, if it still has a name.
-    // RENAME named -> get_unless_removed
-    pub fn named(&self, id: FileId) -> Result<Option<Entry>> {
+    pub fn get_unless_removed(&self, id: FileId) -> Result<Option<Entry>> {
         Ok(self.get(id)?.filter(|entry| !entry.is_removed()))
     }
 

@@ -149,7 +149,10 @@ fn a_page_size_changes() {
     let mut capture = JournalCapture::begin(DatabaseShape::default(), &head());
     assert_eq!(capture.db_write(0, &page([16, 0])), JournalEvent::Pass);
     assert_eq!(dirty(capture.journal_unlink()).page_size, 4096);
-    assert_eq!(live().db_write(u64::MAX - 1, &[0; 9]), JournalEvent::Refuse(Refusal::TooFar));
+    assert_eq!(
+        live().db_write(u64::MAX - 1, &[0; 9]),
+        JournalEvent::Refuse(Refusal::BeyondMaxSize)
+    );
 }
 
 proptest! {

@@ -86,12 +86,12 @@ fn the_last_frame_of_each_page_counts() {
         assert_eq!(hold.frame(page, 0, 1).unwrap(), WalEvent::Pass);
     }
     let first = hold.commit(1, lock_page(PAGE) + 1);
-    assert_eq!(first.latest, [(1, 7), (2, 6), (3, 4), (9, 3)], "but for the lock page");
+    assert_eq!(first.latest_frames, [(1, 7), (2, 6), (3, 4), (9, 3)], "but for the lock page");
     let mut hold = hold.again();
     hold.frame(9, 0, 1).unwrap();
     let second = hold.commit(2, 5);
-    assert_eq!(second.latest, [(2, 9)], "page 9 is beyond the new size");
-    assert_eq!((second.first_frame, second.last_frame, second.pages), (8, 9, 5));
+    assert_eq!(second.latest_frames, [(2, 9)], "page 9 is beyond the new size");
+    assert_eq!((second.first_frame, second.last_frame, second.database_pages), (8, 9, 5));
     assert_eq!((second.tip, second.page_size), (hold.tip, PAGE));
 }
 
@@ -103,11 +103,11 @@ fn after_the_commit_only_the_commit_frame_may_come_again() {
     cov_mark::check!(second_transaction_is_refused);
     let mut hold = Hold::new();
     hold.commit(2, 5);
-    let before = hold.capture.tip();
+    let before = hold.capture.committed_end();
     assert_eq!(hold.frame(2, 5, 1).unwrap(), WalEvent::Repeat);
     assert_eq!(hold.frame(2, 5, 1).unwrap(), WalEvent::Repeat);
-    assert_ne!(hold.capture.tip(), before);
-    assert_eq!(hold.capture.tip(), Some(hold.tip));
+    assert_ne!(hold.capture.committed_end(), before);
+    assert_eq!(hold.capture.committed_end(), Some(hold.tip));
     let commit_body = frame_offset(PAGE, 1) + FRAME_HEADER_SIZE as u64;
     assert_eq!(hold.write(commit_body, &[1; 100]).unwrap(), WalEvent::Repeat);
     assert_eq!(hold.write(0, &header(1).encode()).unwrap(), WalEvent::Repeat);
@@ -144,7 +144,7 @@ fn one_write_may_carry_padding_but_no_second_transaction() {
             Ok(WalEvent::CommitPoint(transaction)) => {
                 assert!(allowed);
                 assert_eq!(transaction.last_frame, 1);
-                assert_eq!(hold.capture.tip(), Some(hold.tip));
+                assert_eq!(hold.capture.committed_end(), Some(hold.tip));
             }
             Err(CaptureError::SecondTransaction { .. }) => assert!(!allowed),
             other => panic!("{other:?}"),
@@ -170,7 +170,7 @@ fn the_same_header_begins_an_empty_wal() {
     hold.capture = WalCapture::begin(None);
     hold.tip = header(1).tip();
     assert_eq!(hold.write(0, &header(1).encode()).unwrap(), WalEvent::Pass);
-    assert_eq!(hold.commit(2, 5).latest, [(2, 1)]);
+    assert_eq!(hold.commit(2, 5).latest_frames, [(2, 1)]);
 }
 
 /// A new header discards all frames that were written before it.
@@ -188,7 +188,7 @@ fn a_new_header_ends_the_chain() {
     hold.write(0, &next.encode()).unwrap();
     assert_eq!(hold.frame(5, 5, 1).unwrap(), WalEvent::Pass, "chained to the old header");
     hold.tip = next.tip();
-    assert_eq!(hold.commit(2, 5).latest, [(2, 1)]);
+    assert_eq!(hold.commit(2, 5).latest_frames, [(2, 1)]);
 }
 
 /// A write beyond the end of the file leaves zeros between.
@@ -290,9 +290,12 @@ fn a_commit_frame_without_salts_is_the_commit_point() {
         assert_eq!(zero_frame(&mut hold, number, page, 0), WalEvent::Pass);
     }
     let WalEvent::CommitPoint(transaction) = zero_frame(&mut hold, 5, 2, 8) else { panic!() };
-    assert_eq!(transaction.latest, [(2, 5), (4, 4), (6, 3)]);
-    assert_eq!((transaction.first_frame, transaction.last_frame, transaction.pages), (2, 5, 8));
-    assert_eq!(hold.capture.tip().map(|tip| (tip.frame, tip.pages)), Some((5, 8)));
+    assert_eq!(transaction.latest_frames, [(2, 5), (4, 4), (6, 3)]);
+    assert_eq!(
+        (transaction.first_frame, transaction.last_frame, transaction.database_pages),
+        (2, 5, 8)
+    );
+    assert_eq!(hold.capture.committed_end().map(|tip| (tip.frame, tip.pages)), Some((5, 8)));
 
     // SQLite may rewrite headers with the same page number and commit size, but nothing else may change.
     let header = |hold: &mut Hold, number, page, commit| {
@@ -340,7 +343,7 @@ fn padding_of_a_spilled_commit_is_recognised_by_its_content() {
         let result = hold.write(frame_offset(PAGE, 3), &frame);
         if good {
             assert_eq!(result.unwrap(), WalEvent::Repeat);
-            assert_eq!(hold.capture.tip().map(|tip| tip.frame), Some(3));
+            assert_eq!(hold.capture.committed_end().map(|tip| tip.frame), Some(3));
         } else {
             assert!(matches!(result, Err(CaptureError::SecondTransaction { .. })), "{result:?}");
         }
@@ -365,10 +368,10 @@ fn transactions_of_exclusive_use_are_found_if_the_page_comes_first() {
     hold.capture.set_exclusive_writer();
     assert!(matches!(page_first(&mut hold, 1, 9, 1).unwrap(), WalEvent::CommitPoint(_)));
     assert!(matches!(page_first(&mut hold, 2, 9, 2), Err(CaptureError::SecondTransaction { .. })));
-    hold.capture = hold.capture.next();
+    hold.capture = hold.capture.for_next_transaction();
     hold.capture.set_exclusive_writer();
     let WalEvent::CommitPoint(second) = page_first(&mut hold, 2, 9, 2).unwrap() else { panic!() };
-    assert_eq!(second.latest, [(2, 2)]);
+    assert_eq!(second.latest_frames, [(2, 2)]);
 }
 
 #[test]
@@ -381,7 +384,7 @@ fn a_page_that_comes_first_does_not_complete_the_commit_frame_of_a_failed_transa
     let mut hold = hold.again();
     hold.capture.set_exclusive_writer();
     let WalEvent::CommitPoint(found) = page_first(&mut hold, 3, 9, 3).unwrap() else { panic!() };
-    assert_eq!(found.latest, [(3, 2)]);
+    assert_eq!(found.latest_frames, [(3, 2)]);
 }
 
 /// The native library sends whole frames up to the commit frame, and SQLite writes the rest itself.

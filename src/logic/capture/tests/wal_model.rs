@@ -252,9 +252,9 @@ proptest! {
                             let WalEvent::CommitPoint(found) = event else {
                                 return Err(TestCaseError::fail(format!("{event:?}, not {tip:?}")));
                             };
-                            prop_assert_eq!((found.tip, found.latest), (tip, latest));
+                            prop_assert_eq!((found.tip, found.latest_frames), (tip, latest));
                             prop_assert_eq!(found.first_frame, base.unwrap().frame + 1);
-                            prop_assert_eq!(capture.tip(), Some(tip));
+                            prop_assert_eq!(capture.committed_end(), Some(tip));
                             return Ok(());
                         }
                     }

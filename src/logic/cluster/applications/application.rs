@@ -132,11 +132,14 @@ impl Application {
 
     /// Returns the state to display. With several instances, the one that is doing best counts.
     pub fn state(&self) -> ApplicationState {
-        let best =
-            self.all_grants().max_by_key(|grant| (!self.is_ending_on(grant.node), grant.is_ready));
+        let best = self
+            .all_grants()
+            .max_by_key(|grant| (!self.must_give_up_grant_on(grant.node), grant.is_ready));
         // The first arm that matches wins.
         match (best, self.goal) {
-            (Some(grant), _) if self.is_ending_on(grant.node) => ApplicationState::Stopping,
+            (Some(grant), _) if self.must_give_up_grant_on(grant.node) => {
+                ApplicationState::Stopping
+            }
             (Some(grant), _) if grant.is_ready => ApplicationState::Running,
             (_, Goal::Run) if self.keeps_failing() => ApplicationState::Failed,
             (Some(_), _) => ApplicationState::Starting,
@@ -187,20 +190,18 @@ impl Application {
     }
 
     /// Whether the holder has to stop its instance and give up its grant.
-    // RENAME is_ending -> must_give_up_grant
-    pub fn is_ending(&self) -> bool {
+    pub fn must_give_up_grant(&self) -> bool {
         self.goal != Goal::Run || self.planned_move.is_some()
     }
 
     /// Whether this node has to stop its instance and give up its grant. This differs from [`Self::must_give_up_grant`] only
     /// if the application runs on every machine.
-    // RENAME is_ending_on -> must_give_up_grant_on
-    pub fn is_ending_on(&self, node: NodeId) -> bool {
+    pub fn must_give_up_grant_on(&self, node: NodeId) -> bool {
         match self.instance_on(node) {
             Some(instance) if instance.goal != InstanceGoal::Run => true,
             // A planned move concerns only the holder.
             Some(_) if self.holder() != Some(node) => self.goal != Goal::Run,
-            _ => self.is_ending(),
+            _ => self.must_give_up_grant(),
         }
     }
 

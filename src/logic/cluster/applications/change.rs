@@ -52,8 +52,7 @@ pub enum Step {
     Ready(bool),
     /// The holder gives the grant up. Its processes and the floating IP address are gone.
     #[serde(rename = "Release")]
-    // RENAME Release -> GiveUpGrant
-    Release { failure: Option<String> },
+    GiveUpGrant { failure: Option<String> },
     /// The holder has not renewed its grant. Its instance may still exist, so its node's writes are blocked.
     Expire,
     /// Plans a move, so that the holder has to give up its grant.
@@ -233,7 +232,7 @@ impl Application {
             Step::Ready(is_ready) => {
                 self.grant = self.grant.map(|grant| Grant { is_ready: *is_ready, ..grant });
             }
-            Step::Release { failure } => {
+            Step::GiveUpGrant { failure } => {
                 let released = self.grant.take();
                 if let (Some(grant), Some(failure)) = (released, failure) {
                     self.note_failure(grant.node, failure);

@@ -230,7 +230,7 @@ impl Applications {
             let instance = instances.by_node.get(node);
             // The first arm that matches wins.
             let state = match instance {
-                Some(_) if application.is_ending_on(*node) => ApplicationState::Stopping,
+                Some(_) if application.must_give_up_grant_on(*node) => ApplicationState::Stopping,
                 Some(instance) if instance.grant.is_ready => ApplicationState::Running,
                 _ if application.goal != Goal::Run => ApplicationState::Stopped,
                 _ if application.failures_on(*node) > 0 => ApplicationState::Failed,

@@ -51,7 +51,9 @@ impl Destination {
     pub fn find(self, history: &ReleaseHistory) -> Result<Rollback<'_>, NoRollback> {
         let release = match self {
             Self::Previous => history.effective().nth_back(1).ok_or(NoRollback::NoEarlier)?,
-            Self::Release(number) => history.numbered(number).ok_or(NoRollback::NoSuch(number))?,
+            Self::Release(number) => {
+                history.release_by_number(number).ok_or(NoRollback::NoSuch(number))?
+            }
             Self::Time { unix_ms } => return rollback_to_time(history, unix_ms),
         };
         if !release.has_taken_effect() {

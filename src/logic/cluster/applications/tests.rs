@@ -341,7 +341,7 @@ fn a_new_leader_does_not_count_the_delay_of_a_disk_fault_again() {
         leader.hear(with(holder, running(1, epoch)));
         leader.hear(with(standby, idle(2)));
         leader.pass(100);
-        leader.web().is_ending()
+        leader.web().must_give_up_grant()
     };
     assert!(moves((true, 4000), (false, 4000)));
     assert!(!moves((true, 3999), (false, 60_000)), "the fault is short");
@@ -359,7 +359,10 @@ fn leaves_only_for_a_better_machine(with_fault: fn(bool, Report) -> Report) {
             leader.hear(with_fault(standby, idle(2)));
             leader.pass(1000);
         }
-        (leader.web().is_ending(), leader.state.applications().standbys(leader.web()).len())
+        (
+            leader.web().must_give_up_grant(),
+            leader.state.applications().standbys(leader.web()).len(),
+        )
     };
     assert_eq!(run(true, true, 60), (false, 0));
     assert_eq!(run(true, false, 3), (false, 1), "the ports of a switch return one by one");
@@ -535,7 +538,7 @@ fn only_a_fault_moves_an_application_to_a_drained_node() {
             leader.hear(Report { guard: guard.clone(), ..idle(1) });
             leader.pass(1000);
         }
-        leader.web().is_ending()
+        leader.web().must_give_up_grant()
     };
     assert!(!run(&mut leader, false), "it is preferred");
     leader.commit(ApplicationChange::Drain { node: NodeId(2), is_drained: true }).unwrap();

@@ -48,8 +48,7 @@ impl FileLocks {
     }
 
     /// Whether this application has exclusive use, and keeps its wal-index in its own memory.
-    // RENAME has_own_index -> uses_heap_index
-    pub fn has_own_index(&self, owner: Owner) -> bool {
+    pub fn uses_heap_index(&self, owner: Owner) -> bool {
         self.is_exclusive_user(owner) && !self.has_index_open(owner)
     }
 

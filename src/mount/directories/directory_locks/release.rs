@@ -64,7 +64,7 @@ impl DirectoryLocks {
             |locker: &Locker, _: &Holder| candidates.contains(locker) && is_unused(locker);
         // The release is not made on behalf of any program's thread.
         let no_thread = 0;
-        self.files.locks.unlock(has_ended, no_thread).await
+        self.files.locks.unlock_matching(has_ended, no_thread).await
     }
 
     /// Whether the descriptor on which the lock was last seen still holds it.

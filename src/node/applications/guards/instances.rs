@@ -42,7 +42,7 @@ impl Guards {
     /// that no client reaches an instance of another one. `port_index` selects one of the application's ports.
     pub fn instance_port(&self, name: &str, epoch: u64, port_index: usize) -> Option<InstancePort> {
         let applications = self.coordinator.applications();
-        let is_ending = applications.get(name)?.is_ending_on(self.context.peers.own_id());
+        let is_ending = applications.get(name)?.must_give_up_grant_on(self.context.peers.own_id());
         let is_granted = applications.node_of_epoch(name, epoch).is_some();
         if is_ending || !is_granted {
             return None;

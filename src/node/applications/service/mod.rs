@@ -73,7 +73,8 @@ fn is_at_rest(applications: &Applications, name: &str) -> bool {
     // when no instance is changing, and the active role is not on its way to another machine.
     if let Some(instances) = applications.instance_statuses(name) {
         // The `holder` is the active instance's node, and `is_ending` says that it is giving that role up.
-        let is_active_role_moving = application.is_ending() || application.holder().is_none();
+        let is_active_role_moving =
+            application.must_give_up_grant() || application.holder().is_none();
         let awaits_active =
             application.state() == ApplicationState::Running && is_active_role_moving;
         return !awaits_active && !instances.values().any(InstanceStatus::is_changing);

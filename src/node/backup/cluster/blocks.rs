@@ -27,7 +27,9 @@ impl BackupCluster {
     ) -> Result<Option<BlockList>, BackupError> {
         let files = self.file_service()?;
         let rows = files.retention.block_rows(after_number).map_err(|_| tree_is_busy())?;
-        let Some(BlockRows { blocks, last_number }) = rows else { return Ok(None) };
+        let Some(BlockRows { blocks, last_allocated_id: last_number }) = rows else {
+            return Ok(None);
+        };
         let pin = self.context.blocks.pin(blocks.iter().map(|(_, block)| block.id).collect());
         // The list comes from the present tree, which is newer than the one being uploaded. It still has all blocks of
         // that older tree, because the backup's read transaction holds them. But a hold lasts only for the expiry time,

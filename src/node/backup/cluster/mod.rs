@@ -32,8 +32,8 @@ use crate::leader_metadata::LeaderMetadata;
 use crate::parts::NodeContext;
 use crate::safety::Clock;
 use litefs_py_backup::{
-    BackupClaim, BackupClaims, BackupError, BlockList, ChangeTracker, Cluster, Committed,
-    DatabaseVersion, Pause, agreed_offset_ms,
+    BackupClaim, BackupClaims, BackupError, BlockList, ChangeTracker, Cluster, CommittedVersions,
+    DatabaseVersion, PauseGuard, agreed_offset_ms,
 };
 use litefs_py_base::clock::signed_unix_ms;
 use litefs_py_base::{DatabaseName, QuorumSet};
@@ -162,7 +162,7 @@ impl Cluster for BackupCluster {
         self.block_on(connect).unwrap_or(false)
     }
 
-    fn pause(&self) -> Pause {
+    fn pause(&self) -> PauseGuard {
         self.pause_commits()
     }
 
@@ -172,10 +172,10 @@ impl Cluster for BackupCluster {
 
     /// Returns the committed version of each database that has pages, and the log index up to which they are complete.
     /// While records are not folded, that is the index before the first of them.
-    fn committed(&self) -> Committed {
+    fn committed(&self) -> CommittedVersions {
         let (state, unfolded_index) = self.state_and_first_unfolded();
         let index = unfolded_index.map_or(state.applied().index, |index| index - 1);
-        Committed {
+        CommittedVersions {
             index,
             databases: versions_in(&state),
             tree_is_behind_log: unfolded_index.is_some(),
@@ -187,7 +187,7 @@ impl Cluster for BackupCluster {
     ///
     /// Returns `None` unless this process was in contact with a leader by that term. A cluster that was started from
     /// copied disks was not, and must not add its own history to the original's backup.
-    fn inherited_from(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>> {
+    fn versions_at_election(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>> {
         let terms_with_contact = *self.first_contact_term.get()?..self.term;
         terms_with_contact.contains(&term).then(|| versions_in(&self.state_at_election))
     }

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::BackupCluster;
-use litefs_py_backup::Pause;
+use litefs_py_backup::PauseGuard;
 use litefs_py_commit::AllDatabases;
 use litefs_py_files::Files;
 use litefs_py_raft::RaftNode;
@@ -33,7 +33,7 @@ const FOLD_TIMEOUT: Duration = Duration::from_millis(200);
 impl BackupCluster {
     /// Holds new commits back, and returns when the databases and the tree are at one point of the log. The pause ends
     /// when the result is dropped, or after [`READ_TIMEOUT`].
-    pub(super) fn pause_commits(&self) -> Pause {
+    pub(super) fn pause_commits(&self) -> PauseGuard {
         // Fold most records before the pause, so that it stays short.
         if let Some(files) = self.files_with_records() {
             let _ = files.fold();

@@ -110,8 +110,9 @@ impl Backups {
     ) -> Result<(), BackupRefusal> {
         let mut uploaders = self.uploaders.borrow().clone();
         uploaders.retain(|(target, _)| targets.iter().any(|status| status.url == target.url));
-        let requests =
-            uploaders.iter().map(|(_, uploader)| uploader.keep_or_forget(naming.clone()));
+        let requests = uploaders
+            .iter()
+            .map(|(_, uploader)| uploader.name_or_forget_restore_point(naming.clone()));
         let answers = match tokio::time::timeout(timeout, try_join_all(requests)).await {
             Ok(Ok(answers)) if !answers.is_empty() => answers,
             // The time is up, or the uploaders have stopped.

@@ -230,7 +230,7 @@ async fn stop(
 
 /// Aborts long work on a database, such as a change of its journal mode.
 fn abort_long_work(databases: &AllDatabases) {
-    databases.shared().work.cancel_after(WORK_TIMEOUT);
+    databases.shared().long_work.cancel_after(WORK_TIMEOUT);
 }
 
 /// Compacts the log, so that the next daemon replays it only from this point, and announces the stop if that is

@@ -163,7 +163,7 @@ impl Engine for LitefsEngine {
         let services = &self.common.services;
         let status = safety::add_member_reports(
             status,
-            &services.health.conditions(),
+            &services.health.cluster_health(),
             &services.incidents.history,
         );
         let safety = safety::adapt_for_litefs(&status, &services.runtime_config.running());

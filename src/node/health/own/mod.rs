@@ -194,7 +194,7 @@ impl OwnHealth {
             engine.barrier(BARRIER_TIMEOUT),
             timeout(STEP_TIMEOUT, self.context.raft.refresh_witness()),
             timeout(STEP_TIMEOUT, self.targets.inspect(CheckDepth::SelfTest)),
-            timeout(STEP_TIMEOUT, self.view.disk.inspect(CheckDepth::SelfTest)),
+            timeout(STEP_TIMEOUT, self.view.disk.probe_once(CheckDepth::SelfTest)),
             timeout(STEP_TIMEOUT, self.inspector.inspect(Arc::clone(&engine))),
         );
         let mut condition = self.measure_with_timeout().await?;

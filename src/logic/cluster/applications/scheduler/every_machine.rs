@@ -99,7 +99,7 @@ pub(super) fn change_for_running_instance(
     let Report { name, node, guard, definition, .. } = report;
     let propose = |step| Some(step_change(name, application, Step::Instance(*node, step)));
     // The instance has been told to stop, so its state no longer matters.
-    if application.is_ending_on(*node) {
+    if application.must_give_up_grant_on(*node) {
         return None;
     }
     // The log's list of guards lacks this one, or has outdated information about it.

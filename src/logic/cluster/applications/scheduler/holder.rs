@@ -42,7 +42,7 @@ impl Scheduler {
                 self.record_report(now, report, Availability::Unavailable);
                 every_machine::change_for_stopped_instance(apps, application, report, failure)
             } else {
-                step_change(name, application, Step::Release { failure })
+                step_change(name, application, Step::GiveUpGrant { failure })
             };
             return Ok(Decision::Change(change));
         }
@@ -119,7 +119,8 @@ fn decide_on_readiness(
     is_ready: bool,
 ) -> Decision {
     let name = &report.name;
-    let is_about_to_stop = application.is_ending() || apps.is_outdated(name, report.revision);
+    let is_about_to_stop =
+        application.must_give_up_grant() || apps.is_outdated(name, report.revision);
     if is_ready == grant.is_ready || is_about_to_stop {
         return Decision::Renew(grant.epoch);
     }

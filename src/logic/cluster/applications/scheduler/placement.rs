@@ -192,7 +192,10 @@ impl Scheduler {
         if application.goal != Goal::Run {
             return Err(Conflict::Stopped);
         }
-        if requested.is_some() && requested == application.holder() && !application.is_ending() {
+        if requested.is_some()
+            && requested == application.holder()
+            && !application.must_give_up_grant()
+        {
             return Ok(None);
         }
         self.check_movable(apps, name)?;

@@ -106,7 +106,8 @@ impl Report {
         let application = apps.get(&self.name);
         let answer = GuardAnswer {
             epoch,
-            is_ending: application.is_some_and(|application| application.is_ending_on(self.node)),
+            is_ending: application
+                .is_some_and(|application| application.must_give_up_grant_on(self.node)),
             index: application.map_or(0, |application| application.index),
             // This tells the guard to keep clients from its instance, as during the first start after an update.
             is_on_trial: apps.withholds_clients(&self.name, self.node, self.revision),

@@ -91,7 +91,7 @@ impl Scheduler {
             return Some(Step::Start { reset_version: false });
         }
         // The application is being stopped or moved already.
-        if application.is_ending() {
+        if application.must_give_up_grant() {
             return None;
         }
         let grant = application.active_grant()?;

@@ -84,7 +84,7 @@ impl Ties {
 impl<'a> Partners<'a> {
     /// Returns the partners that have a grant and have not been told to give it up, each with its name and its grant.
     pub fn running(&self) -> impl Iterator<Item = (&'a String, &'a Application, Grant)> {
-        let running = self.all.iter().filter(|(_, application)| !application.is_ending());
+        let running = self.all.iter().filter(|(_, application)| !application.must_give_up_grant());
         running.filter_map(|(name, application)| Some((*name, *application, application.grant?)))
     }
 

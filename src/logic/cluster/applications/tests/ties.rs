@@ -39,7 +39,9 @@ impl Site {
             Some(grant) if self.failing.contains(&(name, node)) => {
                 ended(node, grant.epoch, Some("no"))
             }
-            Some(grant) if application.unwrap().is_ending() => ended(node, grant.epoch, None),
+            Some(grant) if application.unwrap().must_give_up_grant() => {
+                ended(node, grant.epoch, None)
+            }
             Some(grant) => running(node, grant.epoch),
         };
         let with = (name != "proxy").then(|| "proxy".to_owned()).into_iter().collect();
@@ -62,8 +64,10 @@ impl Site {
                 }
             }
             self.leader.pass(500);
-            let staying =
-                NAMES.map(|name| self.application(name)).into_iter().filter(|it| !it.is_ending());
+            let staying = NAMES
+                .map(|name| self.application(name))
+                .into_iter()
+                .filter(|it| !it.must_give_up_grant());
             let holders: std::collections::BTreeSet<_> =
                 staying.filter_map(Application::holder).collect();
             assert!(holders.len() <= 1, "{holders:?}");

@@ -177,7 +177,7 @@ impl Engine for EmbeddedEngine {
     fn status(&self) -> Status {
         safety::add_member_reports(
             self.own_status(),
-            &self.services.health.conditions(),
+            &self.services.health.cluster_health(),
             &self.context.leaders.history,
         )
     }

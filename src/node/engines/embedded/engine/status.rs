@@ -111,7 +111,7 @@ impl EmbeddedEngine {
                 .context
                 .databases
                 .close_databases_of_other_history(&self.context.raft.state()),
-            delay: self.context.databases.visibility().delay(),
+            delay: self.context.databases.visibility().longest_lag(),
             unpublished_files: files.map_or_default(|files| files.writeback.unpublished()),
             unpublished_age: files.map_or_default(|files| files.writeback.unpublished_age()),
         }
@@ -160,7 +160,7 @@ impl EmbeddedEngine {
         // The members may not agree yet on which engine the cluster uses.
         let dispute = self.context.membership.engine_dispute();
         not_ready.extend(dispute.as_ref().map(|problem| problem.text.clone()));
-        if leading && !self.context.arbiter.is_open() {
+        if leading && !self.context.arbiter.is_done_collecting_locks() {
             not_ready.push("the new leader asks who holds which write lock".to_owned());
         }
         if raft.leader.is_none() {
@@ -200,7 +200,8 @@ impl EmbeddedEngine {
         let lag = self.context.group.lag().map(|lag| lag.max(local.delay));
         let lag_ms = lag.map(|lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
         if !leading && let Some(behind @ LAG_MAX_MS..) = lag_ms {
-            not_ready.push(describe_lag(behind, &self.context.databases.shared().work.progress()));
+            not_ready
+                .push(describe_lag(behind, &self.context.databases.shared().long_work.progress()));
         }
         // The members compare digests of the settings that have to be equal on all of them.
         let digests = shared_digests(&self.services.runtime_config.running());
@@ -234,7 +235,7 @@ impl EmbeddedEngine {
             members: self.members(raft.leader),
             indeterminate: self.context.databases.shared().proposer.recent_indeterminate(),
             snapshots,
-            work: self.context.databases.shared().work.progress(),
+            work: self.context.databases.shared().long_work.progress(),
             backups: self.services.backups.status(),
             unpublished_files: local.unpublished_files,
             unpublished_age_ms: local.unpublished_age.as_millis() as u64,
