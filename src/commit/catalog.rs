@@ -269,7 +269,7 @@ pub fn serve_when_ready(database: &Arc<Database>) -> Result<(), StoreError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{TestNode, name};
+    use crate::testing::TestNode;
 
     #[test]
     fn a_name_has_one_database_until_that_is_removed() {

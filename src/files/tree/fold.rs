@@ -28,7 +28,7 @@ impl Tree {
     ) -> Result<FoldInput> {
         let mut overlay = self.overlay.lock();
         let applications = self.begin_with_overlay(&mut overlay, connection)?;
-        overlay.fold_input(applications, self.databases.cluster(), &self.own_records)
+        Ok(overlay.fold_input(applications, self.databases.cluster(), &self.own_records))
     }
 
     /// Completes a fold. The pages of the records are in the transaction already, so this stores their marks. It also

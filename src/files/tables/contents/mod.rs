@@ -184,7 +184,6 @@ impl<'a> Contents<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::tables::ROOT;
     use crate::tables::fixtures::{FILE, on, tree};
 
