@@ -135,7 +135,7 @@ impl Inspection {
 
 /// Collects the clues from which a service's directories are derived: its processes, its units' names, and its users
 /// other than root.
-pub(super) fn evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
+pub(super) fn collect_path_evidence<'a>(units: &Units, processes: &'a [Process]) -> Evidence<'a> {
     let users = Accounts::users();
     let configured_uids = units
         .all()
