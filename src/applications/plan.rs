@@ -2,7 +2,7 @@
 //!
 //! Most of it comes from an [`Adoption`], the result of inspecting the application on this machine: what runs, which
 //! *places* (its directories and files) are copied to the replicated mount, and what each machine needs in order to
-//! take over. For a Compose project, the adoption has a [`Capture`] of the project's files and images.
+//! take over. For a Compose project, the adoption has a [`ProjectBundle`] of the project's files and images.
 
 use std::path::Path;
 

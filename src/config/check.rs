@@ -187,7 +187,7 @@ fn check_backup(config: &Config, problems: &mut Problems) {
     let backup = &config.backup;
     for (index, BackupTarget { url, .. }) in backup.targets.iter().enumerate() {
         // The other messages show the URL, so they must not be given for one with credentials.
-        if url.contains("://") && !url.starts_with("file://") && url.contains('@') {
+        if !url.starts_with('/') && !url.starts_with("file://") && url.contains('@') {
             problems.add(
                 "backup.targets: a URL is shown in logs and metrics; put credentials into the file that `credentials` names",
             );

@@ -27,7 +27,7 @@ fn refused(change: impl FnOnce(&mut Config)) -> String {
 
 #[test]
 fn no_problem_shows_the_password_of_a_backup_target() {
-    for url in ["s3://key:hunter2@bucket", "https://key:hunter2@a.example/bucket"] {
+    for url in ["s3://key:hunter2@bucket", "https://key:hunter2@a.example", "key:hunter2@a"] {
         let problems = refused(|config| config.backup.targets = vec![BackupTarget::at(url); 2]);
         assert!(problems.contains("credentials") && !problems.contains("hunter2"), "{problems}");
     }

@@ -104,7 +104,7 @@ impl LeftBehind {
         }
     }
 
-    /// Updates the findings, and returns each path with its sentence, up to the [`GAPS_MAX`] warnings of one report.
+    /// Updates the findings, and returns each path with its sentence, up to the [`REPORTED_TEXTS_MAX`] warnings of one report.
     /// `payload` is the command, the systemd units or the Compose project.
     pub async fn search(
         &mut self,

@@ -9,7 +9,7 @@
 //! A node needs a valid certificate to connect to the leader, which renews certificates. So a node that was off until
 //! its certificate expired could never ask for a new one, and a cluster that was off could not even elect a leader.
 //! Such a node therefore signs an *interim* certificate for itself, with the CA's key from its replicated state
-//! ([`Certificates::bridge_expiry`]).
+//! ([`Certificates::update_interim_certificate`]).
 //!
 //! The interim certificate stays in memory, and only what the leader signs is written to the files. Otherwise a clock
 //! that was once far ahead would decide how long the node's certificate lasts.

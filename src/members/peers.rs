@@ -223,7 +223,7 @@ impl Peers {
             return Ok(());
         }
         let mut changes = self.raft.metadata_changes();
-        // `release_of` gives the newest cluster version that a connected member knows.
+        // `newest_version_of` gives the newest cluster version that a connected member knows.
         let is_older = |node| match self.mesh.newest_version_of(node) {
             Some(Ok(newest)) => newest < needed,
             // The member's release is so old that this node refuses to connect to it.

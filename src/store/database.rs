@@ -62,7 +62,7 @@ pub struct Sizes {
 
 /// One database of this node: its files, the checksum of every page, and the position that it has reached.
 ///
-/// It owns the parts that hold this state, and lends them to short-lived operations such as [`Readers`]. All methods
+/// It owns the parts that hold this state, and lends them to short-lived operations such as [`ReadContext`]. All methods
 /// can be called from any thread. Each part has its own lock, and refers only to parts that are declared before it in
 /// this struct. So locks are taken from the last field towards the first, which rules out deadlocks.
 ///

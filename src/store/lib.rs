@@ -22,7 +22,7 @@
 //! | `restart`, `lock_cache`, `commit_time` | What the next daemon finds after a restart |
 //! | [`apply`] | Writing transactions and snapshots |
 //! | [`checkpoint`] | [`Checkpoints`] copies the WAL into the database file, and syncs that. |
-//! | [`read`] | [`Readers`] reads whole databases, and [`Scrubber`] finds corrupted pages. |
+//! | [`read`] | [`ReadContext`] reads whole databases, and [`Scrubber`] finds corrupted pages. |
 //! | `own` | SQL that the daemon itself runs on a database |
 //! | [`files`] | The files of a database, without any knowledge of transactions |
 //! | [`external`] | SQLite files that no node serves |

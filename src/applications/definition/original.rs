@@ -228,7 +228,7 @@ fn stop_and_keep(
 }
 
 /// Describes the first file of an original container that its successor does not have. A container writes some files
-/// anew as it starts, so this waits for up to [`START_TIME`] in all. Files below `exempt_paths` are ignored.
+/// anew as it starts, so this waits for up to [`STARTUP_DURATION`] in all. Files below `exempt_paths` are ignored.
 fn first_lost_file(
     kept: &KeptContainer,
     successors: &ProjectContainers,

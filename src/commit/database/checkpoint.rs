@@ -133,9 +133,10 @@ impl Database {
             && sizes.wal > storage.shared().settings.current().wal_warn_bytes;
         let rate_limit_key = "a WAL that is kept";
         if is_large_and_not_copied && storage.error_log().may_warn(rate_limit_key) {
+            // The state is not locked while the line is written, which can block.
+            let readers = self.state.lock().gate.locks().reader_pids();
             tracing::warn!(
-                database = %storage.name(), bytes = sizes.wal,
-                readers = ?self.state.lock().gate.locks().reader_pids(),
+                database = %storage.name(), bytes = sizes.wal, ?readers,
                 "the WAL is kept by a long read transaction; it cannot be reused until that ends"
             );
         }

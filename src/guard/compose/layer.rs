@@ -180,7 +180,7 @@ impl Layer {
     }
 
     /// Whether the container has written a file during its last start, and a new one would write it again. That start
-    /// is taken to end [`START_TIME`] after the container was started, or after it was `ready` if that is later.
+    /// is taken to end [`STARTUP_DURATION`] after the container was started, or after it was `ready` if that is later.
     pub fn is_reproducible_from_last_start(
         &self,
         file: &ChangedFile,

@@ -267,7 +267,7 @@ impl Options {
             message: format!("cannot run {name:?}: {why}"),
         };
         let from_fault = |fault: OptionFault| error(fault.options, fault.why);
-        // These options go into the Raft log, and `check_guard` applies the log's limits to them.
+        // These options go into the Raft log, and `check_registration` applies the log's limits to them.
         let options = ApplicationOptions {
             directory,
             address: self.address.map(|address| address.ip.to_string()),

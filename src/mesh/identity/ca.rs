@@ -2,7 +2,7 @@
 //!
 //! Nodes authenticate each other with mutual TLS. Each has an [`Identity`]: a key, and a certificate of the cluster's
 //! [`Ca`] whose only DNS name is `<node>.<cluster>.litefs.internal`. [`Ca::issue`] creates both at once. A node that
-//! joins creates its own key with [`request_certificate`], and a member answers with [`Ca::sign`], so that the key
+//! joins creates its own key with [`new_key_and_request`], and a member answers with [`Ca::sign`], so that the key
 //! never travels.
 //!
 //! # Rules

@@ -4,7 +4,7 @@
 //! supervises the application and proxies its clients, must hold each answer back until the changes before it are safe
 //! (the *output gate*). It checks that after every read, so it looks at shared memory and does not ask the daemon.
 //!
-//! The daemon numbers the changes, and writes two counters with [`CountersFile`]: *made*, the number of the newest
+//! The daemon numbers the changes, and writes two counters with [`CountersWriter`]: *made*, the number of the newest
 //! change, and *settled*, up to which a quorum has them. The guard reads them with [`Counters`]. There is one file for
 //! each *epoch*, one period in which this machine may run the application. It lies beside the socket of the daemon's
 //! API.

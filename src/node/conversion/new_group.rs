@@ -6,7 +6,7 @@
 //! - The *founder* is the node whose configuration says `bootstrap: true`. Its new log begins with a state that already
 //!   lists its databases ([`initial_state`]). The first term and index are computed from the time, which makes them
 //!   higher than those of any earlier group of these members. So a node that still has an old log cannot be elected.
-//! - All others are *newcomers*, which begin without a log. Their files get the placeholder [`Incarnation::UNNAMED`].
+//! - All others are *newcomers*, which begin without a log. Their files get the placeholder [`Incarnation::UNASSIGNED`].
 //!   When they join, they keep the pages that are the same as the founder's, and get the rest from the founder.
 
 use std::collections::{BTreeMap, BTreeSet};

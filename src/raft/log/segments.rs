@@ -3,7 +3,7 @@
 //! The log is a series of numbered files, the *segments*. A segment is filled with zeros before it is used, which takes
 //! long. So a background thread, the [`Janitor`], keeps a *spare* file ready. When all entries of a segment are purged,
 //! the log's writer *retires* it, and the janitor deletes it or renames it into another spare. The writer uses the
-//! janitor through [`JanitorJobs`].
+//! janitor through [`JanitorHandle`].
 
 use std::collections::VecDeque;
 use std::io;

@@ -4,7 +4,7 @@
 //! replicated state, is an *item*: a series of `Part::Chunk`s and a `Part::End`.
 //!
 //! The sender reads from disk on a thread of its own ([`read_missing`]), a few parts ahead of the network ([`send_parts`]).
-//! Either side gives up on a stream that stays silent, so the receiver wraps long work in [`keep_alive`].
+//! Either side gives up on a stream that stays silent, so the receiver wraps long work in [`with_keep_alives`].
 
 use std::future::Future;
 use std::io::{self, Read};

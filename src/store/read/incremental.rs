@@ -7,7 +7,7 @@ use crate::history::History;
 use litefs_py_base::{Incarnation, Position};
 use litefs_py_logic::ltx::page_checksum;
 
-/// Reads single pages of the database at one position, for an incremental copy (`Readers::read_changed`).
+/// Reads single pages of the database at one position, for an incremental copy (`ReadContext::read_changed`).
 ///
 /// In WAL mode this is an ordinary read transaction. With a rollback journal, a read transaction would block writers,
 /// and could never begin while a program has exclusive use of the database. So the file is read without a lock. That is

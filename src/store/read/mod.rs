@@ -1,6 +1,6 @@
 //! Reads a whole database in one consistent state while it is in use, and finds pages that the disk has corrupted.
 //!
-//! [`reader::Readers`] begins a read transaction ([`point::ReadPoint`]) and wraps it for its purpose: an [`Image`] is
+//! [`reader::ReadContext`] begins a read transaction ([`point::ReadPoint`]) and wraps it for its purpose: an [`Image`] is
 //! an SQLite file, a [`Snapshot`] is an LTX file, and an `IncrementalRead` gives single pages. [`scrub::Scrubber`]
 //! compares the pages with their checksums.
 
