@@ -44,7 +44,11 @@ pub fn files_to_apply(
 
     let has_whole_line = chain.end >= chain.last_txid_in_line;
     let has_wanted_txid = matches!(wanted, Wanted::Position(txid, _) if txid == chain.end);
-    if has_whole_line || has_wanted_txid || stop == Stop::NextFileIsTooLate {
+    if has_whole_line
+        || has_wanted_txid
+        || stop == Stop::NextFileIsTooLate
+        || chain.is_overlapped_by_too_late_file(line)?
+    {
         return Ok(chain.files);
     }
     cov_mark::hit!(restore_finds_a_gap);
@@ -87,21 +91,27 @@ impl Chain<'_> {
         // Of the files that begin with the same transaction, only the longest counts.
         let longest_files =
             early_enough.chunk_by(|a, b| a.first == b.first).filter_map(<[_]>::last);
-        let mut end_before_last_file = self.end;
         for file in longest_files {
             if file.follows(self.end) {
                 self.files.push(*file);
-                end_before_last_file = std::mem::replace(&mut self.end, file.last);
+                self.end = file.last;
             }
         }
 
-        // The next file either follows the chain, or is a longer repetition of the chain's last file.
-        let continues_chain =
-            |next: &FileName| next.follows(self.end) || next.follows(end_before_last_file);
         Ok(match too_late.first() {
-            Some(next) if continues_chain(next) => Stop::NextFileIsTooLate,
+            Some(next) if next.follows(self.end) => Stop::NextFileIsTooLate,
             _ => Stop::NoNextFile,
         })
+    }
+
+    /// Whether the next transaction is in a file of level 0 that begins within the chain, and goes beyond the wanted state.
+    /// The chain then ends with an upload that was repeated or bridged, and no file is missing.
+    fn is_overlapped_by_too_late_file(&self, line: &LineInfo) -> Result<bool, BackupError> {
+        let files = files_of(self.target, self.directory, 0, line.full_copy_txid)?;
+        match files.iter().rfind(|file| file.first <= self.end && self.end < file.last) {
+            Some(overlapping) => Ok(!self.is_early_enough(overlapping)?),
+            None => Ok(false),
+        }
     }
 
     /// Whether the file ends at or before the wanted state. For a time, this downloads the file's header.

@@ -355,6 +355,33 @@ fn a_late_file_of_the_last_leader_is_bridged() {
     }
 }
 
+/// The file of level 0 that accompanies the bridge begins before the second late file, and ends after it.
+#[test]
+fn a_time_between_late_files_and_their_bridge_is_restored() {
+    let (world, mut leader) = begin(8);
+    world.settle(&mut leader);
+    let before = files(&world);
+    for _ in 0..2 {
+        world.write(&leader, "a", 8);
+        assert!(world.steps(&mut leader).unwrap());
+    }
+    let (position, at_ms) = (leader.positions()[&name("a")], world.pass(100));
+    let after = std::mem::replace(&mut world.storage.state.lock().files, before.clone());
+    let late =
+        after.into_iter().filter(|(path, _)| path.starts_with("a/") && !before.contains_key(path));
+    world.write(&leader, "a", 8);
+    let mut next = world.next_leader(&leader.node);
+    for _ in 0..2 {
+        assert!(world.round(&mut next).unwrap());
+        world.write(&next, "a", 8);
+    }
+    world.storage.state.lock().files.extend(late);
+    let (target, catalog) = world.backup();
+    let plan = Plan::new(&target, &catalog, &name("a"), Wanted::At(at_ms)).unwrap();
+    assert_eq!((plan.position, bridges(&world)), (position, 1));
+    world.settle(&mut next);
+}
+
 /// A line that has all of a lost leader's commits needs no bridge. A handover counts only for the very next leader.
 #[test]
 fn leaders_that_are_lost_continue_one_line() {
