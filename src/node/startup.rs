@@ -146,12 +146,12 @@ fn open_store(
 fn open_network(config: &Config, directory: &DataDirectory) -> Result<Network, NodeError> {
     // The *founding file* beside the node's certificate remembers the members, and so outlives a lost data directory.
     let remembered = members::remembered(config);
-    let is_founded = remembered.is_some();
+    let is_founded = remembered.is_some() || members::has_damaged_founding_file(config);
     let roster = Arc::new(Roster::open(config, directory.part(members::MEMBERS_FILE), remembered));
     let first_step = members::first_step(members::StartupState {
         has_log: has_log(&directory.part("raft")),
         may_bootstrap: config.bootstrap,
-        was_founded: is_founded || members::has_damaged_founding_file(config),
+        was_founded: is_founded,
         others: roster.other_voters(NodeId(config.node.id)).len(),
     });
     if first_step == FirstStep::Stop {

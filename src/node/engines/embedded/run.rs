@@ -130,14 +130,14 @@ pub async fn run(
             }
             tasks.mark_stopping();
             services.applications.stop_instances().await;
-            let unmounted = stop(parts, services, api, mount).await?;
+            let unmounted = stop(parts, services, mount, api).await?;
             // A failure to unmount is reported only if there is no earlier error.
             Ok(EngineExit::Stopped(outcome.and(unmounted)))
         }
         // The node was removed or has halted.
         exit => {
             tasks.mark_stopping();
-            let _unmounted = stop(parts, services, api, mount).await?;
+            let _unmounted = stop(parts, services, mount, api).await?;
             Ok(exit)
         }
     }
@@ -203,8 +203,8 @@ async fn restart(
 async fn stop(
     parts: &Parts,
     services: &Services,
-    api: api::Serving,
     mount: Mount,
+    api: api::Serving,
 ) -> Result<Result<(), NodeError>, NodeError> {
     let databases = &parts.context.databases;
     finish_writes(databases, Arc::clone(&mount.files)).await?;
