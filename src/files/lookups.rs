@@ -91,7 +91,10 @@ impl Tree {
     ) -> Result<()> {
         let Some(entry) = entry else { return Ok(()) };
         // Under the name of a hard link, the entry differs from the one that its id gives.
-        if entry.is_file() && entry.link_row.is_none() && entry.size <= CACHED_FILE_BYTES_MAX {
+        let is_cacheable =
+            entry.is_file() && entry.link_row.is_none() && entry.size <= CACHED_FILE_BYTES_MAX;
+        // An outdated revision would push the results of the present one out of the cache.
+        if is_cacheable && self.revision() == revision {
             let read = || Ok(Some((entry.clone(), tables.entries().pieces(entry.id)?)));
             self.lookups.get_or_read(
                 revision,
