@@ -149,7 +149,7 @@ fn parse_civil_time(text: &str) -> Option<DateTime> {
     // `2026-11-28-05:00` is a date with an offset, and `12:30.5` has a fraction of a minute. Neither is supported.
     let separators: Vec<char> = text.chars().filter(|c| !c.is_ascii_digit()).collect();
     match separators[2..] {
-        [] | [' ' | 'T' | 't', _] => {}
+        [] | [' ' | 'T' | 't', ':'] => {}
         [' ' | 'T' | 't', after_hour, after_minute, ..] if after_hour == after_minute => {}
         _ => return None,
     }
@@ -227,7 +227,7 @@ mod tests {
         {
             assert_eq!(parse_utc(text), None, "{text}");
         }
-        for ambiguous in ["2026-11-28-05:00", "2026-11-28 12:30.5"] {
+        for ambiguous in ["2026-11-28-05:00", "2026-11-28 12:30.5", "2026-11-28T12-05"] {
             assert_eq!(parse_utc(ambiguous), None, "{ambiguous}");
         }
     }
