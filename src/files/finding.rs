@@ -1,16 +1,23 @@
 //! Decides whether a name on the mount stands for a database, for a file beside one, or for an ordinary entry.
 //!
-//! Directories and ordinary files are entries of the *tree*, an internal SQLite database. The databases of programs are
-//! replicated separately, and each *hides* the tree's entry of the same path. It also hides its *companions*, the names
-//! with the suffixes `-journal`, `-wal` and `-shm`, which the daemon serves itself. The virtual file `-pos` is reported
-//! as [`Found::Companion`] too, but hides nothing: it gives way to an ordinary file. A deleted database may leave its
-//! entry behind, marked as a *tombstone*, which counts as absent.
+//! Directories and ordinary files are entries of the *tree*, an internal SQLite database. [`Tree`] is this node's
+//! access to it, and [`Tables`] are its tables within one transaction. The databases of programs are replicated
+//! separately, and `Tree::databases` lists them. With a database `app.db`, [`find_at`] answers like this:
+//!
+//! | Name | Result |
+//! |---|---|
+//! | `app.db` | `Database`. It *hides* the tree's entry of the same path. |
+//! | `app.db-journal`, `-wal`, `-shm` | `Companion`. The daemon serves these files, which hide entries too. |
+//! | `app.db-pos`, a virtual file | The tree's `Entry` if there is one, and otherwise `Companion`. |
+//! | any other | The tree's `Entry`, or `Nothing`. |
+//!
+//! A deleted database may leave its entry behind, marked as a *tombstone*, which counts as absent.
+//!
+//! The calls that make, remove or rename a name use [`find_to_change`], and [`remove_entry`] removes what they have
+//! found. The methods of [`Tree`] below tell which paths belong to databases.
 //!
 //! A database begins as an ordinary file, which a node *converts* when SQLite uses it. Other nodes may use that file
-//! until the database's first commit, so any lookup here may end in [`Tree::discard_if_superseded`].
-//!
-//! The calls that look up, make, remove or rename a name use [`find_at`] or [`find_to_change`], and [`remove_entry`]
-//! removes what they have found. The methods of [`Tree`] below tell which paths belong to databases.
+//! until the database's first commit. A lookup here may then discard the database ([`Tree::discard_if_superseded`]).
 
 use super::error::Result;
 use super::tables::{Action, Entry, ExpectedKind, FileId, Name, Tables, join};
@@ -176,7 +183,7 @@ impl Tree {
             Ok(was_used_as_ordinary_file(tables, path)?
                 || tables.entries().file_at(path)?.is_none_or(|entry| entry.is_tombstone()))
         };
-        // A database gets its incarnation with its first commit.
+        // An *incarnation* identifies one life of a database's name. A database gets one with its first commit.
         let is_uncommitted = database.state().incarnation().is_none();
         let is_superseded =
             is_uncommitted && !database.has_open_handles() && self.read(is_file_used_or_removed)?;

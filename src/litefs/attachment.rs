@@ -2,9 +2,14 @@
 //! it.
 //!
 //! When LiteFS attaches to a primary, it overwrites every database that differs, without a warning. After a failover,
-//! that would destroy transactions that only this node has. LiteFS learns who the primary is from the daemon, which
-//! stands in for Consul. So the daemon names a new primary only once `Litefs::attachment.allowed_tenure` has that primary's
-//! tenure. [`keep_attached`] runs on every node, and does this for each new primary:
+//! that would destroy transactions that only this node has.
+//!
+//! The primary is the *holder* of a lease in the Raft log. A *tenure* is one node's time as primary, and is identified
+//! by `Holder::period_number`, which rises with each new primary. LiteFS learns who the primary is from the daemon,
+//! which stands in for Consul. [`Litefs`] is the daemon's supervisor of the LiteFS process. It names a primary only
+//! once its `attachment.allowed_tenure` is that primary's tenure, and LiteFS then connects through its `tunnels`.
+//!
+//! [`keep_attached`] runs on every node, and does this for each new primary:
 //!
 //! 1. It closes LiteFS's connections to the previous primary, so that the databases stop changing.
 //! 2. It sends the *position* (last transaction id and checksum) of each database to the new primary for comparison.
@@ -18,9 +23,6 @@
 //! | `Diverged`: it has other transactions | yes | yes |
 //! | `Unknown`: it cannot tell | unless LiteFS has followed this primary before | yes |
 //! | `Lacking`: it has no such database | yes | no |
-//!
-//! The primary is the *holder* of the lease in the Raft log. A *tenure* is one node's time as primary, and is identified
-//! by `Holder::period_number`, which rises with each new primary.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -87,6 +89,7 @@ pub async fn keep_attached(litefs: Arc<Litefs>) {
                 litefs.tunnels.close_all();
                 to_overwrite = litefs.allow_attachment(&holder, last_tenure).await;
             }
+            // Step 5. The primary stores its own tenure here too.
             if litefs.takes_part_in_tenure(&holder, &to_overwrite)
                 && last_tenure != Some(holder.period_number)
             {
@@ -156,8 +159,8 @@ impl Litefs {
     ) -> Positions {
         let mut logged: Option<Instant> = None;
         loop {
-            // The positions are final only once the commits that a killed LiteFS left in its WALs are recovered. Holding
-            // this lock also keeps a recovery from changing them during the comparison.
+            // A killed LiteFS may have left commits in its WALs, and the positions are final only once those are
+            // recovered. A recovery holds this lock too, so none can change the positions during the comparison.
             let is_recovered = self.attachment.is_recovered.lock().await;
             if *is_recovered {
                 match self.compare_and_set_aside(holder, last_tenure).await {

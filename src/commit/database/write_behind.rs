@@ -1,6 +1,10 @@
 //! Write-behind for one database: a COMMIT returns before the Raft log has accepted it.
 //!
-//! Such a commit is *pending*, and the frames of the pending commits are the [*tail*](super::tail) of the WAL:
+//! A [`Database`] is one replicated database on this node. Its `store` has the files on disk, `shared` is the node's
+//! context, and a mutex guards its [`State`]: the open file `handles`, and the `gate`, the state machine of its locks.
+//!
+//! A commit that has returned early is *pending*. The frames of the pending commits are the [*tail*](super::tail) of
+//! the WAL. Each commit goes through these steps:
 //!
 //! 1. [`Database::write_behind_queue`] decides whether it may be pending. If so, it returns the application's queue
 //!    ([`PendingChanges`]). There is one for each *epoch*, which is one run of the application on this node.
@@ -8,10 +12,11 @@
 //! 3. The queue sends the commits of all the application's databases in one log entry, a *bundle*. It calls this
 //!    database's [`PendingDatabase`] methods: `build_part` for its part of the bundle, and then `note_sent`.
 //! 4. If the log accepts the bundle, the queue calls `accept`, which records the commits as committed.
-//! 5. If the log refuses it, because the application has moved to another node, the queue calls `refuse`. That tells the
-//!    *gate*, the state machine with the database's locks, which then starts [`Database::undo_tail`].
+//! 5. If the log refuses it, because the application has moved to another node, the queue calls `refuse`. That tells
+//!    the gate, which then starts [`Database::undo_tail`].
 //!
 //! If no quorum answers for a while, the queue calls `sync_to_disk`, so that a power loss does not destroy the commits.
+//! That also writes the *sync marker*, a file that tells a start after a reboot to save a copy of the tail.
 //!
 //! Replies to programs go into `deferred`, which sends them when the database's mutex is released.
 //!
@@ -43,7 +48,8 @@ use litefs_py_store::TailStage;
 
 impl Database {
     /// Step 1: returns the queue that takes this transaction, if it may be pending. If not, the caller takes the normal
-    /// path, on which the COMMIT waits for the log and any error is reported.
+    /// path, on which the COMMIT waits for the log and any error is reported. `write` is the program's write to the WAL
+    /// that completes the commit frame.
     pub(super) fn write_behind_queue(
         &self,
         state: &State,
@@ -52,13 +58,15 @@ impl Database {
         let transaction = write.transaction;
         // There is an epoch only if the database belongs to an application that runs on this node.
         let epoch = self.shared.sole_writer_epoch(self.name.as_str().as_bytes())?;
-        // `latest` has one element for each changed page.
+        // `latest_frames` has one element for each changed page.
         let bytes = transaction.latest_frames.len() as u64 * u64::from(transaction.page_size);
         let queue = self.shared.pending.write_behind_queue(epoch, &self.name, bytes)?;
         let may_be_pending = self.may_join_tail(state, transaction)
-            // A tail never mixes two runs. That also excludes the tail of a group commit, which has a reserved epoch.
+            // A tail never mixes two epochs. Ordinary commits that wait to share a log entry (a group commit) also form
+            // a tail. Theirs has a reserved epoch, so this test excludes it too.
             && self.store.history().tail().is_none_or(|tail| tail.epoch == epoch)
-            // The header is checked now, because nothing may fail after the COMMIT has returned.
+            // Page 1 must still have a SQLite header. That is checked now, because nothing may fail after the COMMIT
+            // has returned.
             && write.keeps_sqlite_header(&self.store);
         may_be_pending.then_some(queue)
     }
@@ -100,7 +108,8 @@ impl Database {
 }
 
 impl PendingDatabase for Database {
-    /// Encodes the pending commits in `frames` as one transaction. Returns `None` if the database has been deleted.
+    /// Step 3: encodes the pending commits in `frames` as one transaction in LTX, the log's format for changed pages.
+    /// Returns `None` if the database has been deleted.
     fn build_part(&self, frames: &Frames) -> Option<BundlePart> {
         let source = PageSource::Tail(frames);
         let base = self.store.committed_position();
@@ -115,7 +124,8 @@ impl PendingDatabase for Database {
             self.storage.error_log().exit_to_recover("reading pending commits", &ALREADY_LOGGED);
         };
         let database = self.name.clone();
-        // `preview` has the new position and page checksums, which the store adopts if the log accepts the bundle.
+        // `preview` has the new transaction number and page checksums, which the store adopts if the log accepts the
+        // bundle. `incarnation` tells this database from earlier ones of its name, and `tip` is where `frames` end.
         Some(BundlePart {
             database,
             incarnation,

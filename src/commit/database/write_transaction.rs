@@ -1,8 +1,24 @@
 //! Begins and ends the daemon's tracking of a write transaction, when a program gets and releases SQLite's write lock.
 //!
-//! The *gate*, the state machine with the database's locks, decides when that happens, and [`super::steps`] then calls
-//! these functions. The gate's `hold` describes the holder of the write lock. Answers go into `deferred`, which sends them
-//! when the database's mutex is released.
+//! A [`Database`] is one replicated database on this node. Its `store` has the files on disk, and its `storage` shows
+//! them to programs. A mutex guards its [`State`], of which this file uses:
+//!
+//! - `transaction`, which tracks what the holder of the write lock writes, so that its COMMIT can go into the Raft log.
+//! - `requests`, the lock requests that wait for an answer. An answer goes into `deferred`, which sends it when the
+//!   mutex is released.
+//! - `gate`, the state machine of the database's locks, whose `hold` describes the holder of the write lock.
+//!
+//! The gate decides when each function here runs, and `step` or `step_gate` reports the result to it as an [`Event`]:
+//!
+//! | When | Function |
+//! |---|---|
+//! | A program gets the write lock. | `begin_write` |
+//! | A writer with a rollback journal leaves changes that will never be committed. | `remove_changes` |
+//! | Such a writer leaves before the log has decided its COMMIT. | `hide_changes` |
+//! | The write lock is released. | [`end_transaction`] |
+//!
+//! With a rollback journal, the daemon keeps the uncommitted pages apart from the file, so both `remove_changes` and
+//! `hide_changes` can simply drop them. Only `remove_changes` also ends the transaction.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,10 +53,10 @@ impl Database {
             self.step_gate(state, Event::BeginWriteFailed(request), deferred);
             return self.shared.admission.leave_unanswered(reply);
         }
-        // A fenced handle belongs to an earlier run of its application, and must not commit.
+        // A file handle is *fenced* if it belongs to an earlier run of its application. Its writer must not commit.
         self.is_writer_fenced.store(state.handles.is_fenced(request), Ordering::SeqCst);
-        // A program in exclusive locking mode locks the database file even in WAL mode. The hold has the file that stands
-        // for its journal mode.
+        // The journal mode follows from the file that has the write lock: `-shm` in WAL mode, or else the database
+        // file. The request can mislead, because in exclusive locking mode it names the database file even in WAL mode.
         let file = state.gate.hold.as_ref().map_or(request.file, |hold| hold.file);
         let is_wal_mode = file == LockFile::Shm;
         // With `locking_mode=EXCLUSIVE`, a program may keep the wal-index in its own memory.
@@ -49,7 +65,8 @@ impl Database {
         let begin = || {
             let transaction = OpenTransaction::begin(&self.storage, file, has_private_index)?;
             if is_wal_mode {
-                // This sets the flags in the wal-index that tell the writer whether a group commit is pending.
+                // In a *group commit*, several commits share one log entry. A flag in the wal-index tells the writer
+                // whether the WAL ends with such a group.
                 let flagged = self.store.wal().begin_writer(has_group);
                 flagged.map_err(|error| self.storage.error_log().errno(&error))?;
             }
@@ -59,7 +76,7 @@ impl Database {
             Ok(transaction) => {
                 state.transaction = Some(transaction);
                 count(&self.shared.counters.locks_granted);
-                // The program may be allowed to keep the lock for its next transactions.
+                // If no other node writes this database, the program may keep the lock for its next transactions.
                 self.allow_caching_write_lock(state);
                 deferred.answer(reply, Ok(()));
             }
@@ -93,7 +110,8 @@ impl Database {
     }
 }
 
-/// Ends the open transaction when its write lock is released, and returns whether a checkpoint is due.
+/// Ends the open transaction when its write lock is released, and returns whether a checkpoint is due. `committed` says
+/// whether the transaction was committed, and `pid` is its program.
 ///
 /// In WAL mode, it also *publishes* the commit, that is, enters it into the wal-index, unless the writer has done that.
 /// A writer may have been killed first. Its commit would then stay invisible, and the next writer would overwrite it.
@@ -112,7 +130,8 @@ pub fn end_transaction(
         // Its files may be closed, and nobody reads it any more.
         return false;
     }
-    // This also repairs a header of the wal-index that a dying writer left half-written.
+    // With a private wal-index, the writer never updates the shared one, so the daemon does. Publishing also repairs a
+    // header of the wal-index that a dying writer left half-written.
     let published = if transaction.has_private_index {
         storage.store().exclusive_use().on_commit(capture.committed_end())
     } else {

@@ -1,11 +1,18 @@
 //! Reports for `litefs-py status` how much large content this node lacks, and which files cannot be read.
 //!
 //! A *block* is an immutable file with up to 4 MiB of a large file. The *tree*, the replicated SQLite database of all
-//! ordinary files, numbers the blocks in the order in which files first used them (their *publication*). The fetcher
-//! copies them in that order, and its *cursor* is the number up to which it has got.
+//! ordinary files, numbers the blocks in the order in which files first used them (their *publication*). The
+//! [`Fetcher`] copies them to this node in that order. Its `progress` has the `cursor`, the number up to which it has
+//! got, and the blocks whose fetch has `failed` on the way.
 //!
-//! A block that is not on this node's disk, or is damaged there, is *missing*. It is also *absent* if the fetcher has
-//! asked for it, and no node and no backup has provided it. The files that use an absent block are unreadable.
+//! A block that is not on this node's disk, or is damaged there, is *missing*. It is also *absent* (`progress.absent`)
+//! if the fetcher has asked for it, and no node and no backup has provided it.
+//!
+//! [`Fetcher::count_blocks`] sums up the missing blocks. With the cursor at 100 and 5000 blocks, it looks on the disk
+//! for the failed and damaged ones up to 100, and for 101 to 2148. It counts the rest as missing without looking.
+//!
+//! [`Fetcher::find_unreadable_files`] finds the files that use an absent block, and stores their paths in
+//! `progress.unreadable_files` for the next count.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -20,7 +27,8 @@ use litefs_py_blocks::{Absence, Block, BlockId};
 /// [`Fetcher::count_blocks`] looks for this many blocks after the cursor on the disk. Later ones count as missing.
 const LOOKUPS_MAX: i64 = 2048;
 
-/// The last search for the files that use absent blocks, with the blocks and the tree's position at that time.
+/// The last search for the files that use absent blocks, with those blocks and the tree's position (its transaction
+/// number and checksum) at that time. The search is repeated only if one of the two has changed.
 pub(super) struct FileSearch {
     blocks: BTreeSet<BlockId>,
     position: Position,
@@ -28,7 +36,8 @@ pub(super) struct FileSearch {
     next: Instant,
 }
 
-/// Adds a missing block to the sums. `absence` says why it is absent, if it is.
+/// Adds a missing block to `missing_bytes`. `absence` says why it is absent, if it is. An absent block that a file uses
+/// also counts as lost if nobody has it, or as unreachable if a silent node or an unreadable backup may have it.
 fn add_missing_block(
     status: &mut BlockStatus,
     tables: &Tables<'_>,
@@ -39,7 +48,8 @@ fn add_missing_block(
         let is_used = tables.blocks().is_used(block.id)?;
         match absence {
             Absence::Lost if is_used => status.lost_bytes += block.bytes,
-            // Nobody has it, and no file needs it. A restored cluster has the rows of such blocks until they expire.
+            // Nobody has the block and no file needs it, so it is not counted. A restored cluster lists such blocks
+            // until they expire.
             Absence::Lost => return Ok(()),
             Absence::Unreachable | Absence::BackupFails if is_used => {
                 status.unreachable_bytes += block.bytes;
@@ -66,6 +76,7 @@ impl Fetcher {
         if !self.tree.exists() {
             return Ok(BlockStatus::default());
         }
+        // The fetcher has found nothing missing, and nothing has changed since. So the last count still holds.
         if self.has_all_blocks() {
             return Ok(self.block_status());
         }

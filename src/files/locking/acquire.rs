@@ -1,8 +1,12 @@
 //! Takes a file lock for a program, and waits while another lock is in the way.
 //!
-//! A lock is a row of the *tree*, the replicated SQLite database of all ordinary files, so each attempt is one
-//! transaction. It runs through `leases.change_locks`, which also keeps this node's local list of its locks up to date.
-//! A [`Locker`] is one lock owner on one file, and a [`Holder`] is the process behind it.
+//! [`FileLocks`] answers the `flock` and `fcntl` requests on ordinary files, with locks that hold across the cluster. A
+//! lock is a row of the *tree*, the replicated SQLite database of all ordinary files. In a [`LockRequest`], the
+//! [`Locker`] is one lock owner on one file, and the [`Holder`] is the process behind it.
+//!
+//! [`FileLocks::acquire`] prepares the request, and `retry_until_granted` then makes attempts, and waits between them.
+//! Each attempt is one transaction on the tree, [`try_in_transaction`]. It runs through `leases.change_locks`, which
+//! also updates `leases.local_locks()`, the list of the locks that this node's programs hold.
 //!
 //! Blocking requests are served in order, through two queues:
 //!
@@ -11,8 +15,8 @@
 //! | `waiters`, on each node | the requests for the same lock        | before its attempts   | when the request ends  |
 //! | `lock_waiters`, a table | the nodes that want an exclusive lock | with a failed attempt | when granted, or EINTR |
 //!
-//! Only the first request of a node makes attempts. A node leaves a free lock to those before it in the table, but
-//! *overtakes* them after [`PRECEDENCE_TIMEOUT`], because they may be gone.
+//! Only the first request in `waiters` makes attempts. A node leaves a free lock to the nodes before it in
+//! `lock_waiters`, but *overtakes* them after [`PRECEDENCE_TIMEOUT`], because they may be gone.
 
 use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
@@ -55,7 +59,7 @@ struct Attempt {
     request: LockRequest,
     /// The request is a blocking one, and takes its turn in the queues above.
     waits_in_order: bool,
-    /// The attempt skips the first node in the tree's queue, which has left the free lock untaken for too long.
+    /// The attempt skips the first node in `lock_waiters`, which has left the free lock untaken for too long.
     overtakes: bool,
 }
 
@@ -90,7 +94,8 @@ impl FileLocks {
         let LockRequest { locker, thread, .. } = request;
         self.release_lock_from_earlier_mount(request).await?;
         let present_holder = self.context.leases.local_locks().holder(locker);
-        // The locker may be turning an exclusive lock into a shared one. Other readers must then find its writes.
+        // The locker may be turning an exclusive lock into a shared one. Readers on other nodes can then get the lock,
+        // and must find its writes. So the writes that only this node has are committed first.
         if request.kind == LockKind::Shared
             && let Some(present_holder) = present_holder
         {
@@ -100,7 +105,7 @@ impl FileLocks {
         let waits_in_order = request.is_blocking && present_holder.is_none();
         if let Err(error) = self.retry_until_granted(request, waits_in_order, pin!(give_up)).await {
             if waits_in_order && error.errno() == libc::EINTR {
-                // The result is not awaited: a place that stays in the queue is overtaken.
+                // Leave `lock_waiters`, without waiting for the result. If that fails, other nodes overtake this one.
                 drop(self.context.queue.submit(ChangeKind::Small, move |tables| {
                     tables.lock_waiters().leave(request.wanted())
                 }));
@@ -199,12 +204,12 @@ fn is_mapped_elsewhere(tables: &Tables<'_>, attempt: &Attempt) -> Result<bool> {
         && tables.locks().is_locked_elsewhere(locker.file, range.start)?)
 }
 
-/// Tries to take the lock within a transaction, and updates this node's place in the tree's queue.
+/// Tries to take the lock within a transaction, and updates this node's place in `lock_waiters`.
 fn try_in_transaction(tables: &Tables<'_>, attempt: &Attempt) -> Result<LockChange<LockOutcome>> {
     let Attempt { request, waits_in_order, overtakes } = *attempt;
     let LockRequest { locker, holder, range, kind, .. } = request;
     let wanted = request.wanted();
-    // Requests for shared locks do not queue in the tree.
+    // Requests for shared locks do not join `lock_waiters`.
     let joins_table_queue = waits_in_order && kind == LockKind::Exclusive;
     let refusal = if is_mapped_elsewhere(tables, attempt)? {
         LockOutcome::MappedElsewhere

@@ -1,9 +1,11 @@
 //! Upgrades an old tree, the SQLite database of all ordinary files, to the newest format.
 //!
-//! The rows of the formats 1 and 2 mean the same as in the newest one, so these formats only lack tables: format 1
-//! those for blocks, and both those for patches. A node calls [`upgrade`] at the start of each transaction, so the
-//! result is stored with its next commit. A read-only copy from a backup gets temporary tables instead
-//! ([`view_as_current_schema`]).
+//! The rows of the formats 1 and 2 mean the same as in the newest one, so these formats only lack tables. `BLOCKS`,
+//! `PATCHES` and `MARKS_AND_WAITERS` are the SQL that creates them. Format 1 lacks all three, and format 2 needs only
+//! the last two. The format's number is stored in the table `totals`.
+//!
+//! A node calls [`upgrade`] at the start of each transaction, so the result is stored with its next commit. A read-only
+//! copy from a backup gets temporary tables instead ([`view_as_current_schema`]).
 
 use rusqlite::Connection;
 

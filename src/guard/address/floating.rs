@@ -242,7 +242,7 @@ impl FloatingAddress {
 
     /// Adds the address with this lifetime, and announces it if that is due.
     fn renew(&self, seconds: u32) -> io::Result<()> {
-        // Unlike in `obstacle`, a lost carrier does not count if the interface has a regular address in the subnet.
+        // Unlike in `obstacle`, an interface without a carrier is usable, if it has a regular address in the subnet.
         let is_usable =
             |state: &LinkState| state.has_own_address || (self.is_named && state.link.has_carrier);
         // An interface that is missing or still being set up is left to its network manager, without the floating
@@ -253,7 +253,7 @@ impl FloatingAddress {
         };
         let address = Address { interface: link.index, ip: self.ip, prefix_len: self.prefix_len };
         let adds_route = !has_own_address;
-        // This keeps the address from being a source or the primary address.
+        // `add` sets the address up so that it is neither a source of new connections nor the primary address.
         address.add(seconds, adds_route)?;
         // Nobody would hear an announcement now. They start from the beginning when the carrier is back.
         if !link.has_carrier {

@@ -30,10 +30,11 @@ use crate::settings::Settings;
 
 pub use proof::has_proof;
 
-/// How often an instance that is out of rotation is checked.
+/// How often an instance is checked while it is *out of rotation*, that is, gets no clients after a failed check.
 const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// An instance of a rolling release has failed if it is not steady this long after its first passed check.
+/// An instance of a *rolling* release, which replaces one machine's instance after the other, has failed if it is not
+/// steady this long after its first passed check.
 const ROLLING_PROOF_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether an instance can serve clients.
@@ -57,7 +58,7 @@ pub struct Monitor<'a> {
     pub epoch: u64,
     /// The Unix time at which the instance was started.
     pub started_ms: u64,
-    /// The handle of the instance, which knows of the writes that its sandbox has refused.
+    /// The handle of the instance. Its `refused_writes` are the writes that the instance's sandbox has blocked.
     pub instance: &'a Instance,
     /// How the previous instance has ended, if that should be reported as trouble until this one is steady.
     pub last_failure: Option<&'a str>,
@@ -195,7 +196,7 @@ impl Monitor<'_> {
         });
     }
 
-    /// Like [`Self::update_trouble`], if no health check fails.
+    /// Updates the `trouble` when no health check fails, so that only cases 2 and 3 of [`Self::update_trouble`] remain.
     fn report_remaining_trouble(&self) {
         self.update_trouble(None);
     }

@@ -40,9 +40,11 @@ pub(crate) struct TreeContext {
     pub(super) binding_lock: tokio::sync::Mutex<()>,
     /// The inodes that were created for a database, and now stand for the ordinary file that the database has become.
     pub(super) aliases: RwLock<HashMap<INodeNo, FileInstance>>,
-    /// The files that are being executed as programs, by the handles that `execve` has opened.
+    /// The files that are being executed as programs, by the handles that `execve` has opened. They must not be
+    /// truncated, which the kernel would refuse too late for an `open` with `O_RDONLY | O_TRUNC`.
     pub(super) running_programs: Mutex<HashMap<u64, FileInstance>>,
-    /// The threads whose `open` the kernel is about to retry, with the newest first ([`super::retries`]).
+    /// The threads whose `open` was failed with ESTALE, because the file behind the name had changed, with the newest
+    /// first. The kernel retries an `open` only once, so the handler has to recognise the retry ([`super::retries`]).
     pub(super) retrying_threads: Mutex<VecDeque<u32>>,
     /// Tells a request that waits for a lock that its program has got a signal.
     pub interrupts: Interrupts,

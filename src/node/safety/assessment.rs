@@ -1,19 +1,24 @@
-//! Lists the cluster's problems, from this node's status and the *condition* that each member reports of itself.
+//! Lists the cluster's problems. The cluster is *safe* if it would survive the loss of any one machine, and has a
+//! current backup.
 //!
-//! The cluster is *safe* if it would survive the loss of any one machine, and has a current backup. Each problem has a
-//! level (`Unknown`, `AtRisk` or `Failing`), and the worst one is the cluster's. A problem's kind gives it a default
-//! level and advice, which `with_level` and `with_next_step` replace. The second argument of `Problem::new` is what the
-//! problem is about, and is empty for the whole cluster.
+//! There are two inputs. [`Status`] is this node's own view. [`ClusterHealth`] has the *condition* that each member
+//! reports of itself: its `get` returns that condition or why it is unknown, and its `ready` also fails if the member
+//! says that it is not ready.
 //!
-//! Each request for the status calls [`add_member_reports`]. That calls [`assess`], which has one function for each area:
+//! Each request for the status calls [`add_member_reports`]. That calls [`assess`], which has a function for each area:
 //!
 //! - [`quorum_problems`]. A member is *unfit* if its disk or mount has a fault. A *witness* is a third voter without
 //!   data.
 //! - [`file_problems`]. *Blocks* hold the content of large files, and each member needs its own copy of them.
+//!   [`count_missing_bytes`] adds up what each member lacks.
 //! - [`application_problems`], which has a file of its own.
-//! - [`backup_problems`].
+//! - [`backup_problems`]. A *target* is a bucket or a directory that holds a backup.
 //!
-//! A *planned* problem is one that is expected to pass by itself, such as the absence of a member that was stopped.
+//! On a node whose databases LiteFS replicates, [`adapt_for_litefs`] then corrects the list.
+//!
+//! `Problem::new` takes a kind, a subject (empty for the whole cluster) and a text. The kind gives the problem a level
+//! and advice, which `with_level` and `with_next_step` replace. The worst level (`Unknown`, `AtRisk` or `Failing`) is
+//! the cluster's. A *planned* problem is expected to pass by itself, such as the absence of a member that was stopped.
 
 use super::applications::application_problems;
 use super::condition::{ClusterHealth, UnknownBecause};
@@ -37,13 +42,15 @@ const ELECTION_MS_MAX: u64 = 3000;
 /// How long a node that has started may take to find a quorum.
 const START_SECONDS_MAX: u64 = 10;
 
-/// Adds what the members report to a status that has only this node's own view: the guards' findings, the missing
-/// blocks, and the cluster's safety. The `history` of incidents tells which problems follow from planned work.
+/// Adds what the members report to a status that has only this node's own view: the findings of the *guards*, which
+/// supervise an application on each machine, the cluster's safety, and the missing blocks. The `history` of incidents
+/// tells which problems follow from planned work.
 pub fn add_member_reports(
     mut status: Status,
     cluster_health: &ClusterHealth,
     history: &History,
 ) -> Status {
+    // For a cluster with a witness, this notes whether only one of the two nodes has all data.
     witness::set_has_one_copy(&mut status, cluster_health);
     for application in &mut status.applications {
         let findings = |node: &String| cluster_health.get(node).ok()?.guards.get(&application.name);
@@ -101,8 +108,8 @@ pub fn adapt_for_litefs(status: &Status, config: &Config) -> Safety {
     Safety::new(status.safety.problems.iter().cloned().filter_map(adapt).collect())
 }
 
-/// Extends this node's figures of blocks by the bytes that each member lacks. A member also lacks the blocks that it has
-/// not heard of, and one whose condition is unknown lacks all.
+/// Extends this node's figures of blocks by the bytes that each member lacks: the cluster's total, less what that
+/// member holds. So blocks that a member has not heard of count too, and a member whose condition is unknown lacks all.
 pub fn count_missing_bytes(status: &Status, cluster_health: &ClusterHealth) -> BlockStatus {
     let held = |blocks: &BlockStatus| blocks.bytes.saturating_sub(blocks.missing_bytes);
     // The total size of the cluster's blocks, by the member that knows of the most.
@@ -219,7 +226,7 @@ fn backup_problems(status: &Status, cluster_health: &ClusterHealth) -> Vec<Probl
         let voters = status.members.iter().filter(|member| member.role != MemberRole::Learner);
         for name in voters.map(|member| &member.name) {
             problems.extend(clock_problem(status, cluster_health, name));
-            // What keeps the leader from the backup is reported above, in the status of each target.
+            // If the leader cannot use the backup, `target_problem` has reported that already.
             if status.leader.as_ref() == Some(name) {
                 continue;
             }

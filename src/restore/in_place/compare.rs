@@ -32,6 +32,7 @@ use litefs_py_store::beside;
 
 /// Finds the paths of the backup's state that are missing or different on the mount. A restore asks it several times.
 pub struct Comparison<'a> {
+    /// The opened backup, from which blocks are downloaded.
     source: &'a Source,
     contents: &'a Contents,
     /// Caches whether the content of a file was equal to the backup's.

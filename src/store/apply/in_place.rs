@@ -121,11 +121,12 @@ impl<'a> InPlaceApplier<'a> {
         // reader would get stale pages.
         self.writer.announce_file_size()?;
         self.writer.invalidate(&overlay);
-        // The pages are no snapshot, so they belong to the database's present incarnation (one life of its name).
+        // A snapshot, a full copy, would name the incarnation (one life of the database's name) that it belongs to.
+        // This is a plain transaction, so the incarnation stays.
         let snapshot_of = None;
         self.history.record_file_write(&verified, entry, snapshot_of)?;
-        // Programs that have left WAL mode read a patched header, whose change counter follows the position. The position has
-        // just advanced, so the kernel's cached copy of that header must go.
+        // Programs that have left WAL mode read a header that the daemon patches, and whose change counter follows the
+        // position. The position has just advanced, so the kernel's cached copy of that header must go.
         self.journal_choice.invalidate_header(self.services);
         Ok(verified.position)
     }

@@ -1,8 +1,10 @@
-//! Copies one file, symbolic link or special file for a [`Mirror`], which copies the directory `from` to `to` in repeated
-//! *passes* while it is in use.
+//! Copies one file, symbolic link or special file for a [`Mirror`], which copies the directory `from` to `to` in
+//! repeated *passes* while it is in use. Paths named `relative` are relative to both directories. The mirror's `copied`
+//! lists the entries that the copy has from earlier passes, with a hash of each block of a file.
 //!
-//! The copy is often on the replicated mount, where each write is a commit of the cluster. So a file is compared by the
-//! hashes of its blocks with what the previous pass has copied, and only the blocks and attributes that differ are written.
+//! The copy is often on the replicated mount, where each write is a commit of the cluster. So only differences are
+//! written: [`Mirror::copy_entry`] writes the blocks whose hashes have changed (`copy_blocks`), and then sets the
+//! extended attributes, and the owner, mode and time if those differ (`copy_metadata`).
 
 use std::fs::{self, File, Metadata};
 use std::hash::BuildHasher;
@@ -23,7 +25,7 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 
 impl Mirror {
     /// Copies a file, a symbolic link or a special file. Returns the hashes of its blocks, or `None` if the original
-    /// has been removed meanwhile.
+    /// has been removed meanwhile. `advance` reports progress, and is called with the size of each piece that was read.
     pub(super) fn copy_entry(
         &self,
         relative: &Path,
@@ -37,8 +39,8 @@ impl Mirror {
             let Some(target) = unless_removed(fs::read_link(&from))? else { return Ok(None) };
             symlink(target, &to)?;
         } else if metadata.is_file() {
-            // Only the top (the empty path) may be a symbolic link. The flags guard against an entry that has become a
-            // link or a FIFO since it was listed.
+            // The relative path is empty for `from` itself, which alone may be a symbolic link to follow. The flags
+            // guard against an entry that has become a link or a FIFO since it was listed.
             let no_follow = if relative == Path::new("") { 0 } else { libc::O_NOFOLLOW };
             let opened =
                 File::options().read(true).custom_flags(no_follow | libc::O_NONBLOCK).open(&from);

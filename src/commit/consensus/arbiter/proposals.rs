@@ -7,8 +7,16 @@
 //! transaction is in the log already, it comes before the abandon entry, and so still counts. Otherwise the log refuses
 //! it from then on.
 //!
-//! The arbiter's field `leading` has the `table` of locks and the proposals in flight. It exists only once this leader
-//! has applied the first entry of its term. A step of the table returns grants and recalls, which `perform` sends.
+//! The arbiter's field `leading` is `Some` only once this leader has applied the first entry of its term. It has the
+//! `proposals` in flight, and the `table` of locks, which is told when each starts and finishes. A proposal goes
+//! through these steps:
+//!
+//! 1. [`Arbiter::propose`] counts it as in flight, and passes it to Raft (`group`). While `leading` is not set yet, it
+//!    is noted in `early_proposals`, from which `take_early_proposals` later fills `leading`.
+//! 2. `abandon_orphaned` abandons it if it is not repeated in time, or if `orphan_proposals_of` says that its node is
+//!    gone.
+//! 3. [`Arbiter::proposal_finished`] runs when its entry or the abandon entry is applied. The table may then grant a
+//!    lock or ask a node to return one, and `perform` sends those messages.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -25,7 +33,7 @@ use litefs_py_logic::cluster::{Command, WriteLocks};
 pub(super) const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// While a quorum answers, a proposer repeats its proposal every second. After this much silence the proposal is
-/// *orphaned*: its process has died, even if it restarted before the leader noticed.
+/// *orphaned*. This covers a proposer that has died and restarted before the leader noticed that it was gone.
 pub(super) const ORPHANED_AFTER: Duration = Duration::from_secs(5);
 
 /// A proposal that arrived before this leader had applied the first entry of `term`.
@@ -48,7 +56,8 @@ impl Arbiter {
     /// Raft did not accept the command.
     pub async fn propose(&self, term: u64, command: Command) -> Result<(), GroupError> {
         let id = command.id();
-        // Only a command with one transaction is tracked. The log still refuses a stale base after any other.
+        // Only a command with one transaction is tracked. After any other, a writer may begin on a stale state. That is
+        // still safe, because the log refuses a transaction that does not build on the database's newest state.
         if let Some(commit) = command.single_commit() {
             self.proposal_started(term, id, &commit.database);
         }

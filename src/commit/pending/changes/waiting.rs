@@ -1,16 +1,23 @@
-//! Waits until the changes in an application's write-behind queue ([`PendingChanges`]) are *settled*, which means that a
-//! quorum has them. The application's supervisor holds its answers to clients back until then, in its [`OutputGate`].
+//! Waits until an application's changes are *settled*, which means that a quorum has them.
 //!
-//! The queue gives each change the next *change number*. [`PendingChanges::settle`] takes up to three steps, one for
-//! each kind of change:
+//! With write-behind, the application's writes return before they are replicated, and wait in a queue,
+//! [`PendingChanges`], which gives each the next *change number*. The application's supervisor holds the responses to
+//! clients back, and uses the queue as its [`OutputGate`]. For example, if change 7 is the newest when the application
+//! responds, `until_settled(7)` has to return before the response may leave.
 //!
-//! 1. Writes to an open file stay in the file's *draft*, on this node. `publish_drafts` turns them into the next kinds.
-//! 2. SQLite commits are sent as a *bundle*, one log entry that also takes the records along (`flush_commits`).
-//! 3. *Records*, which describe changes of ordinary files, are sent alone if no bundle has taken them (`flush_records`).
+//! [`PendingChanges::settle`] takes up to three steps, one for each kind of change:
 //!
-//! `settle_logged` does steps 2 and 3. The two `flush_` methods are in [`super::flushing`].
+//! 1. Writes to an open file stay on this node, as the file's *draft*. `publish_drafts` turns them into changes of the
+//!    next two kinds.
+//! 2. `flush_commits` sends the SQLite commits as one log entry, a *bundle*, which the log accepts or refuses whole.
+//! 3. *Records* describe changes of ordinary files. A bundle takes them along, and `flush_records` sends the rest.
 //!
-//! The queue serves one *epoch*, a period in which this node has the right (the *grant*) to run the application. After
+//! `settle_logged` tries step 2 alone, which is usually enough. Otherwise `settle_all_logged` does steps 2 and 3.
+//!
+//! The queue's `state.draft_writes` tracks the change numbers of step 1, and `state.pending` those of steps 2 and 3.
+//! `progress` is a channel with the number up to which the latter are settled. `context` leads to the rest of the node.
+//!
+//! The queue serves one `epoch`, a period in which this node has the right (the *grant*) to run the application. After
 //! that, the log refuses its commits, and its records and drafts go to `lost+found`.
 
 use std::sync::Arc;
@@ -49,7 +56,7 @@ impl PendingChanges {
     /// The changes cannot be committed now, or some of them are lost.
     pub async fn settle(self: &Arc<Self>, change_number: u64) -> Result<u64, Unsettled> {
         if self.state.lock().draft_writes.has_unsettled_up_to(change_number) {
-            // Only the writes so far are sure to be published. The application may add more meanwhile.
+            // Publishing covers the writes up to this number. Later ones may miss it, so they must stay unsettled.
             let last_published = self.newest_change();
             self.publish_drafts().await?;
             // Publishing has turned the writes into records with new change numbers, so the wait has to include those.
@@ -61,8 +68,8 @@ impl PendingChanges {
         Ok(self.settled())
     }
 
-    /// Like [`Self::settle`], for all changes so far. This is for a caller whose change numbers mean nothing to this
-    /// queue, because the file through which it reads them was removed.
+    /// Like [`Self::settle`], for all changes so far. The supervisor reads change numbers from a file. If that file was
+    /// removed, its numbers mean nothing to this queue, and so it has to wait for everything.
     ///
     /// # Errors
     /// As for [`Self::settle`].
@@ -97,7 +104,7 @@ impl PendingChanges {
         {
             committed.await;
         }
-        // If there are records without a bundle, or the bundle was refused, the thorough way handles that.
+        // Records without a bundle may be left, or the bundle was refused. `settle_all_logged` handles both.
         if is_settled() { Ok(()) } else { self.settle_all_logged().await }
     }
 
@@ -118,11 +125,11 @@ impl PendingChanges {
             Some(records) => self.flush_records(records.last_number).await,
             None => true,
         };
-        // Decided records are known to be committed only if the grant still exists.
+        // After the epoch's end, "decided" may mean `lost+found`, so the records cannot count as committed.
         if self.is_refused() || self.context.has_ended(self.epoch) {
             return Err(Unsettled::Lost);
         }
-        // A grant that has not ended can still be missing, because this node has not applied its entry yet.
+        // The grant may also be missing only because this node has not applied the log entry that gives it yet.
         if !are_records_decided || !self.context.is_granted(self.epoch) {
             return Err(Unsettled::NotYet);
         }

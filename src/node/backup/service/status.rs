@@ -1,7 +1,13 @@
 //! Reports on every node how far the backup is in each *target*, which is a bucket or a directory.
 //!
-//! The leader reads the progress of its uploaders, one for each target. A follower polls the leader, and keeps its last
-//! answer as a [`PolledStatus`]. A *drill* is an automatic test restore.
+//! [`Backups`] is the node's backup service, and its `settings` list the targets. [`Backups::status`] has two sources:
+//!
+//! - On the leader, `uploaders` has one running uploader for each target. `uploader_reports` reads their progress.
+//! - A follower runs `poll_leader`, and keeps the last answer for each target in `leader_reports`, as a
+//!   [`PolledStatus`].
+//!
+//! In a status, `behind_ms` says for how long the target has lacked committed changes. A *drill* is an automatic test
+//! restore, and `proven_ms` is the time at which a drill of all databases last found nothing wrong.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -68,8 +74,9 @@ impl Backups {
         self.settings.borrow().targets.iter().map(status_of).collect()
     }
 
-    /// The status of this node's own uploaders. There are none on a follower. A [`TargetReport`] pairs a status with the
-    /// uploader's `claim`, its mark in the target. No node reads that, but release 0.5.0 expects it.
+    /// The status of this node's own uploaders. There are none on a follower. A [`TargetReport`] pairs a status with
+    /// the uploader's `claim`, the token with which this leader has claimed the backup. No node reads the claim from a
+    /// report, but release 0.5.0 expects it in the message.
     pub(super) fn uploader_reports(&self) -> Vec<TargetReport> {
         let report_of = |(target, uploader): &(BackupTarget, Arc<Uploader>)| {
             let UploadProgress {
@@ -86,6 +93,7 @@ impl Backups {
             let (drill_node, drill_failure) =
                 drill.map_or_default(|drill| (Some(drill.node), drill.failure));
             let url = target.url.clone();
+            // Until a round of uploads has brought the backup's index up to date, the target's state is unknown.
             let behind_ms_min = if last_success.is_some() { 0 } else { UNKNOWN_BEHIND_MS };
             let behind_ms = elapsed_ms(behind_since).max(behind_ms_min);
             (

@@ -1,22 +1,33 @@
 //! Undoes a failed operation, as far as that is safe.
 //!
-//! An *operation* is an addition, update, rollback or restore of an application, which a process called the *worker*
-//! drives. Its phases are `Preparing`, `Paused` (the data are saved), `Changing` (the data are changed), and `Trial`, in
-//! which the new *definition* of what the machines run is approved and started while clients are held back. An addition
-//! is then `Verifying`. A `Rolling` update has none of these after `Preparing`, and replaces one machine after the other.
+//! An [`Operation`] is an addition, update, rollback or restore of an application. It makes a *release*: a new
+//! *definition* of what the machines run, other data, or both. A process called the *worker* drives it through phases:
 //!
-//! The way out of a failure depends on the phase, and in most phases on [`Operation::revert_scope`]:
+//! 1. `Preparing`: the application still runs.
+//! 2. `Paused`: the application stops, and the worker saves its data.
+//! 3. `Changing`: the worker changes the data.
+//! 4. `Trial`: the new definition is *approved*, so that machines may run it. It starts while clients are held back.
+//! 5. `Verifying`: after an addition, the worker compares the application with the installation that it replaces.
 //!
-//! | Case | When | The new *release* enters the history as |
+//! A `Rolling` update has that single phase after `Preparing`, and replaces one machine after the other.
+//!
+//! A [`Transition`] is the replicated state that one log entry of the operation may change: the `history` of releases,
+//! and the `application`, whose [`Goal`] is to run, or to stay stopped until the operation (`Pause`) or an operator
+//! (`Halt`) starts it. `unpause` returns the application to its state before phase 2, and `end` adds the release to the
+//! history.
+//!
+//! [`Transition::fail`] goes by the phase, and then by [`Operation::revert_scope`], which says what may be undone:
+//!
+//! | Case | Why | The release enters the history as |
 //! |---|---|---|
-//! | Phase `Preparing` | Nothing has been touched. | Nothing |
+//! | Phase `Preparing` | Nothing has been touched. | (no entry) |
 //! | Phase `Rolling` | Clients have been writing, so only the definition goes back. | `TakenBack` |
+//! | Scope `Nothing` | The earlier data cannot safely come back, or nothing worked before. | `Failed`, but in effect |
 //! | Scope `Definition` | The earlier release can run on the data as they are. | `TakenBack` |
-//! | Scope `DefinitionAndData` | The data may have changed, but not through clients. | `TakenBack`, once the saved data are restored |
-//! | Scope `Nothing` | The earlier data cannot safely come back, or nothing worked before. | `Failed`, and stays in effect |
+//! | Scope `DefinitionAndData` | The data may have changed, but not through clients. | `TakenBack`, after a restore |
 //!
-//! While a worker restores the saved data, the operation is in the phase `Reverting`. It is *stuck* if it has no worker
-//! then.
+//! In the last case, the operation is in the phase `Reverting` until a worker has restored the saved data. It is
+//! *stuck* if it has no worker then (`lose_worker`), and an operator may end it with `abandon`.
 
 use super::Transition;
 use crate::cluster::applications::Goal;
@@ -32,7 +43,7 @@ impl Transition<'_> {
         }
         operation.release.failure = Some(why.to_owned());
 
-        // A plain approval lets the machines go back one after the other, as they came.
+        // Unlike `approve_for_all_at_once`, `approve` lets the machines go back one after the other.
         if operation.is_rolling() {
             self.approve(operation.earlier_definition.clone());
             self.unpause(&operation);
@@ -85,7 +96,8 @@ impl Transition<'_> {
         use OperationPhase::{Changing, Paused, Preparing, Reverting, Rolling, Trial, Verifying};
         operation.worker = None;
         match operation.phase {
-            // The leader judges a trial by itself. Nobody is left to verify, so a passed health check ends the operation.
+            // The leader judges a trial without the worker, but only a worker can verify. So the operation returns to
+            // `Trial`, where a passed health check ends it.
             Trial | Verifying => {
                 operation.phase = Trial;
                 Some(operation)
@@ -98,8 +110,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Ends a stuck operation without restoring the data. Its release counts as in effect, because its changes of the
-    /// data stay. Its entry in the history gets the earlier definition and software, because those keep running.
+    /// Ends a stuck operation without restoring the data. The earlier definition then runs on the changed data. So the
+    /// release counts as in effect (`Failed`), but its entry in the history names the earlier definition and software.
     pub(super) fn abandon(&mut self, mut operation: Operation) {
         let earlier_software = self.history.present().map(|release| release.software.clone());
         operation.release.software = earlier_software.unwrap_or_default();
