@@ -243,7 +243,7 @@ impl<'a> Visibility<'a> {
         let deadline = std::time::Instant::now() + timeout;
         let is_folded = || {
             let shown = self.catalog.position_of(name);
-            // `batches` has the records that the log has committed.
+            // `committed_batches` has the records that the log has committed.
             shared.committed_batches.lock().is_folded(index, shown.txid.0)
         };
         while !is_folded() {

@@ -1,14 +1,21 @@
 //! The background tasks that keep a node's membership in the cluster in order. The node starts each of them once.
 //!
-//! | Task | What it does |
-//! |---|---|
-//! | [`follow_members`] | Follows the Raft log's list of members, and connects or disconnects nodes accordingly |
-//! | [`listen_for_removal`] | Stops this node when another member says that it was removed |
-//! | [`maintain_membership`] | Announces this node's address, and tells the mesh and the store of large files about the members. On the leader, it also finishes changes of the members, continues a rotation of the cluster's CA, and compares clocks. |
+//! 1. [`follow_members`] follows the Raft log's list of members, and connects or disconnects nodes accordingly.
+//! 2. [`listen_for_removal`] stops this node when another member says that it was removed.
+//! 3. [`maintain_membership`] does the periodic work. On each node, it announces the node's address, and passes the
+//!    members and the trusted CAs on to the parts that need them. On the leader, it also finishes changes of the
+//!    members, continues a rotation of the cluster's CA, and compares clocks.
 //!
-//! The *roster* is this node's own copy of the list of members. Its `index` is the log entry that it comes from, or
-//! `None` while it comes from the configuration. The *mesh* is the set of TLS connections to the members on the roster.
-//! The *registry* in the replicated state has the intended members, the removed ones and the CA (the `authority`). The
+//! They work through the node's [`MembershipManager`], which sees the members in four forms:
+//!
+//! | Name | Meaning |
+//! |---|---|
+//! | The *registry* | Who should be a member and who was removed, in the replicated state. It also has the CA. |
+//! | Raft's *membership* | Who is a member. The leader brings it into line with the registry. |
+//! | The *roster* | This node's copy of that membership and of the removed nodes, as a [`MemberList`] |
+//! | The *mesh* | The TLS connections to the members on the roster |
+//!
+//! The roster's `index` is the log entry that it comes from, or `None` while it comes from the configuration. The
 //! [`Arbiter`] hands out the databases' write locks on the leader.
 
 use std::collections::BTreeMap;
@@ -43,8 +50,8 @@ const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
 pub async fn follow_members(manager: Arc<MembershipManager>, arbiter: Arc<Arbiter>) {
     let mut changes = manager.raft.membership();
     let member_list = manager.roster.current();
-    // `save_founding_file` writes the members beside the certificate. If the data directory is ever lost, that file
-    // lets the node find them, and keeps it from founding a second cluster.
+    // Once the members are known from the log, they are written into a file beside the certificate. If the data
+    // directory is ever lost, that file lets the node find the members, and keeps it from founding a second cluster.
     if member_list.index.is_some() && manager.raft.applied().borrow().is_some() {
         founding::save_founding_file(&manager.config, &member_list);
     }
@@ -53,8 +60,8 @@ pub async fn follow_members(manager: Arc<MembershipManager>, arbiter: Arc<Arbite
     loop {
         changes.mark_unchanged();
         let before = manager.roster.current();
-        // A node that was away refuses the members that have joined meanwhile, perhaps even the leader. So if an
-        // unknown node connects, it asks the members that it knows for a newer list.
+        // A node that was away does not know the members that have joined meanwhile, and refuses their connections,
+        // perhaps even the leader's. So if an unknown node connects, this node asks the known members for a newer list.
         if manager.learn_of_new_members(&mut refusal).await {
             act_on_roster(&manager, &arbiter, &before).await;
         }
@@ -171,6 +178,7 @@ pub async fn maintain_membership(manager: Arc<MembershipManager>) {
             manager.fetch_wait_reasons().await;
             continue;
         }
+        // If the replicated state has no CA yet and the configuration has one, the cluster takes that over.
         adopt_configured_ca(&manager).await;
         // If an operator's request holds the lock, this round is skipped.
         if let Ok(_one_change) = manager.change_lock.try_lock() {
@@ -187,8 +195,8 @@ pub async fn maintain_membership(manager: Arc<MembershipManager>) {
     }
 }
 
-/// Logs a warning for each member whose clock is far from this node's. The answer about its certificates includes its
-/// time.
+/// Logs a warning for each member whose clock is far from this node's. It asks for the member's certificates only
+/// because that answer includes the member's time.
 async fn compare_clocks(manager: &MembershipManager) {
     for node in manager.roster.others(manager.own_id) {
         if let Ok(report) = manager.ask_certificates(node).await {

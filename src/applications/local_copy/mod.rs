@@ -32,7 +32,8 @@ use litefs_py_guard::tree::{TreeSize, remove_all};
 /// The copy is made only if this much stays free, or a quarter of a small disk, because the node needs the disk too.
 const RESERVE_BYTES: u64 = 1 << 30;
 
-/// The files of a local copy. They stay when this is dropped, because another process may have to restore them.
+/// The files of a local copy, which a [`Mirror`] brings up to date in each pass. They stay when this is dropped,
+/// because another process may have to restore them.
 pub struct PlainCopy(Mirror);
 
 /// Whether the disk of `destination`, which need not exist yet, has room for a copy of `data`.
@@ -98,8 +99,8 @@ impl PlainCopy {
     }
 }
 
-/// How often [`VerifiedCopy::complete`] tries its pass. One fails if the node checkpoints a database between the copying
-/// of its main file and of its WAL.
+/// How often [`VerifiedCopy::complete`] tries its pass. A pass fails if the node checkpoints a database between the
+/// copying of its main file and of its WAL.
 const LAST_PASSES_MAX: usize = 4;
 
 /// A local copy that is being made, and that gets a manifest when it is complete.

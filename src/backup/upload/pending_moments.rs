@@ -58,6 +58,7 @@ pub struct PendingMoments {
     last_if_complete_so_far: Option<Moment>,
     /// When a round last looked at the cluster.
     last_seen_ms: Option<i64>,
+    /// Writes the moments and the head, and knows which of them the target has.
     written: WrittenMoments,
 }
 
@@ -97,7 +98,7 @@ impl PendingMoments {
     /// Makes room in the queue. The oldest moment stays, because the slowest upload is still going to complete it.
     fn drop_second_oldest(&mut self) {
         let Some(dropped) = self.waiting.remove(1) else { return };
-        // Its successor now has to say when the state of the oldest moment ended.
+        // If the target never gets the dropped moment, the next one has to say when the oldest moment's state ended.
         if !dropped.is_in_target
             && let Some(successor) = self.waiting.get_mut(1)
         {
@@ -162,8 +163,8 @@ impl PendingMoments {
         }
         let last_seen_ms = self.last_seen_ms?;
         match self.waiting.iter().find(|waiting| !waiting.is_in_target) {
-            // The cluster has moved on, and the next moment records when. That time includes a whole interval, so after
-            // an early round it can lie in the future.
+            // The cluster has moved on, and the first unwritten moment records when. That time is when the next round
+            // was due. If that round came early, the time can lie in the future, so it is limited to `last_seen_ms`.
             Some(next) => Some(next.moment.previous_until_ms?.min(last_seen_ms)),
             None => Some(last_seen_ms),
         }

@@ -1,7 +1,7 @@
 //! Lets a program keep the WAL's write lock between transactions, so that its next commit is a single FUSE request.
 //!
-//! This project's native library, which the program has loaded, shares a small mapped file with the daemon: the *lock
-//! cache* ([`super::lock_caches`]). It has the lock's state, and the flag `writes_again`:
+//! The program has loaded this project's native library, which shares a small mapped file with the daemon: the *lock
+//! cache* ([`super::lock_caches`]). It has the lock's state, and the flag `writes_again`. The steps are:
 //!
 //! | Step | Who | What happens | State afterwards |
 //! |---|---|---|---|
@@ -11,10 +11,17 @@
 //! | 4 | Daemon | It finds the flag, and clears it ([`Database::notice_next_transaction`]). | Held |
 //! | 5 | Daemon | It *recalls* the lock ([`Database::recall_write_lock`]). | Not cached |
 //!
-//! Step 5 comes after [`KEEP_TIME`], or when another program asks for the lock. So nothing else in the daemon has to know
-//! that the lock was cached. Until then, the *gate*, the state machine with the database's locks, regards it as held.
-//! The gate's `hold` describes the holder, and replies go into `deferred`, which sends them after the database's mutex
-//! is released.
+//! Step 5 comes after [`KEEP_TIME`], or when a lock request needs it. So nothing else in the daemon has to know that
+//! the lock was cached.
+//!
+//! [`Database`] is the daemon's side of one SQLite database. Its mutex guards a [`State`], with these parts:
+//!
+//! - `gate` is the state machine with the database's locks, and `step_gate` gives it an [`Event`]. Its `hold` describes
+//!   the holder of the write lock. Until step 5, the gate regards even an idle lock as held.
+//! - `lock_caches` has the caches of all programs. `of_writer` finds that of the program with the WAL's write lock.
+//! - `transaction` tracks the writer's present transaction.
+//!
+//! Replies to programs collect in `deferred`, which sends them after the mutex is released.
 //!
 //! Caching is allowed only if this node is the *sole writer*: it runs the application to which the database belongs, so
 //! no other node can be waiting to write.
@@ -72,7 +79,8 @@ impl Database {
         }
     }
 
-    /// Takes steps 4 and 5, as far as they are needed before the gate gets the lock request of any program.
+    /// Runs before the gate gets a lock request of any program. It takes step 4, and also step 5 if the request is for
+    /// the whole database, the write lock or the checkpoint lock.
     pub(super) fn reconcile_cached_write_lock(
         self: &Arc<Self>,
         state: &mut State,
@@ -87,7 +95,8 @@ impl Database {
         }
     }
 
-    /// Step 4: begins to track a new transaction if the flag is set. It would otherwise be taken for a part of the last.
+    /// Step 4: begins to track a new transaction if the flag `writes_again` is set. No lock request has announced that
+    /// transaction, so its writes would otherwise count as part of the previous one.
     ///
     /// Call this before a write or a lock request is handled, because either may be the new transaction's first.
     pub(super) fn notice_next_transaction(
@@ -101,7 +110,7 @@ impl Database {
             return;
         }
         let cache = cache.clone();
-        // A transaction that has not committed yet is still the open one, and is not replaced.
+        // If the tracked transaction has not committed yet, it goes on, and is not replaced.
         let has_committed = state.gate.hold.as_ref().is_some_and(Hold::was_told_success);
         if has_committed {
             self.step_gate(state, Event::WritesAgain, deferred);
@@ -110,6 +119,7 @@ impl Database {
             // An error is logged, and leaves no open transaction, so the program's writes fail.
             state.transaction =
                 OpenTransaction::begin(&self.storage, LockFile::Shm, has_private_index).ok();
+            // If the daemon restarts, its successor has to know the present locks.
             state.record_for_restart(&self.storage);
         }
         cache.clear_writes_again();

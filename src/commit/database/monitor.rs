@@ -1,12 +1,16 @@
-//! The mutex of one database, with the questions and waits that need only the state that it guards.
+//! The mutex around the [`State`] of one SQLite database, with the questions and waits that need only that state.
 //!
-//! The main part of that state is the *gate*, the state machine with the database's SQLite locks. Its `hold` describes the
-//! holder of SQLite's write lock, and a *step* is its handling of one event. To grant that lock, the node needs a second
-//! one from the Raft leader, the *cluster's write lock*.
+//! The methods look only at `state.gate`. The [`Gate`] is the state machine that decides who may use the database, and
+//! a *step* is its handling of one event, such as a lock request. After the notifications, the methods come in three
+//! groups, by the fields of the gate that they use:
 //!
-//! The gate also has the *queue* of transactions that the Raft log has committed. One is *applied* when it is in this
-//! node's files, and *visible* when a new reader sees it. The *replay* is the applying of the entries that the node finds
-//! at its start, before programs get access.
+//! 1. **The life of the database.** `stage` says whether it is deleted or has lost its files, and `incarnation` tells
+//!    it from earlier databases of the same name.
+//! 2. **Who writes.** `hold` describes the holder of SQLite's write lock. To grant that lock, the node needs a second
+//!    one from the Raft leader, the *cluster's write lock* (`cluster_lock`).
+//! 3. **The queue.** `queue` has the transactions that the Raft log has committed, and that readers here do not see
+//!    yet. A transaction is *applied* when it is in this node's files, and *visible* when a new reader sees it. At its
+//!    start, the node applies the entries that it finds before programs get access, which is the *replay*.
 
 use std::time::{Duration, Instant};
 
@@ -30,9 +34,10 @@ const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct StateMonitor {
     /// A mutex that may be held during disk I/O.
     state: DiskMutex<State>,
-    /// Notified when a transaction was applied or became visible, the queue was dropped, or the WAL's tail was decided.
+    /// Notified when a transaction was applied or became visible, when the queue was dropped, and when the log has
+    /// accepted or refused commits that were in the WAL already.
     progress: Notify,
-    /// Notified when the entries that must be applied before applications get access are applied.
+    /// Notified at the end of the replay.
     replayed: Condvar,
     /// Notified after each step of the gate.
     stepped: Condvar,

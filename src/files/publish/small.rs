@@ -1,13 +1,21 @@
-//! Commits a *draft* (the writes to an open file that only this node has) that is a [`SmallChange`], without an upload.
+//! Commits a small change of a file in one step, without first uploading its content to the other nodes.
 //!
-//! Versions live in the *tree*, the replicated SQLite database of all ordinary files, as lists of *pieces* of 64 KiB.
-//! [`Publisher::apply_small`] makes the next one, provided that the file still has the version that the draft began
-//! with. It runs in one of two ways:
+//! Files live in the *tree*, a replicated SQLite database, as lists of *pieces* of 64 KiB. Writes to an open file first
+//! collect on this node, in a *draft*. The [`Publisher`] *publishes* the draft, for example at `close`: it commits it
+//! as the file's next version. A [`SmallChange`] has the pieces that the draft has changed, each either whole or as a
+//! *patch*, its differences from the old piece. A write of 100 bytes into a large file is a typical patch.
 //!
-//! 1. As a [record](crate::records), which is an entry of the Raft log that needs no transaction of the tree. That is
-//!    possible only for a file of an application that runs on this node.
-//! 2. Otherwise as one transaction. That is cheaper than an upload only if the change has *patches*, which are pieces
-//!    that are stored as their differences from the old ones.
+//! [`Publisher::apply_small`] makes the new version, and [`Publisher::send_small`] tries two ways to run it:
+//!
+//! 1. `send_record` runs it as a [record](crate::records): a description of the change that goes into the Raft log
+//!    without a transaction of the tree. That needs this node to be the file's sole writer, which it is for the files
+//!    of an application that runs here.
+//! 2. `send_patches` runs it as one transaction. That is cheaper than an upload only if the change has patches.
+//!
+//! If neither works, the result is `Declined`, and the caller publishes the draft in another way.
+//!
+//! An [`Attempt`] is a snapshot of the draft for one try, with the [`Cause`] of the publishing. Its `state.entry` is
+//! the file's [`Entry`], with the size that the draft has, but with the version that the draft began with.
 
 use std::sync::Arc;
 
@@ -45,16 +53,20 @@ impl Publisher {
             // The file belongs to no application that runs here.
             return Ok(None);
         };
-        // A late draft needs the conflict checks of a transaction. And a record could overtake the transaction that
-        // publishes another open version of the file.
+        // A draft is *late* if it should have been committed long ago, as after a failed attempt. It then needs the
+        // conflict checks of a transaction. `is_only_writer` is false if this node also writes to another open version
+        // of the file. A record could overtake the transaction that publishes that version.
         if attempt.began_late || !attempt.is_only_writer {
             return Ok(None);
         }
         let durability = match attempt.cause {
-            // If the application has the setting write-behind, the call may return before a quorum has the record.
+            // The call is a `close`, a rename or an unlock. If the application has the setting write-behind, the call
+            // may return before a quorum has the record.
             Cause::Call(_) => Durability::WriteBehind,
+            // An `fsync` and the node's own periodic publishing always wait for a quorum.
             Cause::Sync(_) | Cause::Writeback => Durability::Awaited,
         };
+        // The kind says how much free disk space the change needs.
         let kind = attempt.change_kind(change);
         // The new version must get a number above that of the old one.
         let scope = ChangeScope {
@@ -89,7 +101,7 @@ impl Publisher {
     }
 
     /// Makes the change the file's next version. It declines if the file has a newer version than the draft began with,
-    /// or if the draft must not be published.
+    /// or if the draft must not be published, for example because a file lock under which it was written is lost.
     fn apply_small(
         &self,
         tables: &Tables<'_>,
@@ -104,6 +116,7 @@ impl Publisher {
         else {
             return Ok(RouteResult::Declined);
         };
+        // By the stamp, a writer that retries after a timeout recognises that its change was committed.
         let mut entry = Entry { size: draft_entry.size, stamp: attempt.stamp_after(&old), ..old };
         attempt.copy_attributes_to(&mut entry);
         let mut pieces = tables.entries().pieces(draft_entry.id)?;
@@ -111,6 +124,7 @@ impl Publisher {
         // This puts the ids of the changed pieces into `pieces`, and returns those pieces with their content.
         let changed = change.assign_ids(tables, &mut pieces)?;
         entry.version = tables.next_number()?;
+        // This writes the new version into the tables.
         tables.perform(Action::Content(NewContent {
             entry: entry.clone(),
             previous_version: draft_entry.version,

@@ -1,7 +1,7 @@
 //! Uploads content ahead of the transaction that *publishes* (commits) it as a file's next version.
 //!
-//! A file consists of *ranges* of 4 MiB, and these of *pieces* of 64 KiB. Each piece that the cluster lacks has the id
-//! [`LOCAL`], and gets there in one of three ways:
+//! A file consists of *pieces* of 64 KiB, and 64 pieces make a *range* of 4 MiB. A written piece that only this node
+//! has so far has the id [`LOCAL`]. It reaches the cluster in one of three ways:
 //!
 //! 1. A range with enough local pieces goes to a quorum of the nodes as a *block*, an immutable file outside the Raft
 //!    log ([`Sender::start_block`]).
@@ -12,7 +12,9 @@
 //! This file has these steps. [`drafts`] applies them to the writes to an open file, and [`stream`] to the copy of a
 //! database that becomes an ordinary file.
 //!
-//! Uploaded content that no version uses *expires*: the cluster deletes it after a while, unless it is renewed.
+//! Uploaded content that no version uses *expires*: the cluster deletes it after a while, unless it is renewed
+//! ([`Sender::renew_blocks`]). A block that the last file has given up can be deleted earlier. To prevent that, a
+//! writer that relies on an existing block notes it in `tree.holds`, this node's list of content that has to stay.
 
 mod drafts;
 mod stream;
@@ -45,6 +47,7 @@ pub async fn until_sent(task: JoinHandle<Result<SentBlock>>) -> Result<SentBlock
 /// Sends blocks and pieces, and limits how many blocks are in memory for that.
 pub struct Sender {
     tree: Arc<Tree>,
+    /// Runs each submitted closure in a transaction of the tree. Its [`ChangeKind`] says how much disk space it needs.
     queue: Arc<CommitQueue>,
     /// One permit for each block that may be in memory.
     slots: Semaphore,
@@ -59,9 +62,9 @@ impl Sender {
         }
     }
 
-    /// Begins to make a block of what `read` returns, and to send it to the nodes. `read` runs on a thread that may
-    /// wait for the disk. If it needs an older block that this node lacks, that block is fetched, and `read` runs
-    /// again.
+    /// Starts a task that makes a block of what `read` returns, and sends it to the nodes. `read` runs on a thread that
+    /// may wait for the disk. If `read` needs an older block that this node lacks, that block is fetched, and `read`
+    /// runs again.
     pub fn start_block(
         self: &Arc<Self>,
         read: impl Fn(&Tree) -> Result<Content> + Send + Sync + 'static,
@@ -84,8 +87,11 @@ impl Sender {
 
     /// Registers a block in the tree, and sends it to a quorum.
     ///
-    /// The block's row in the tree comes first, because nodes delete block files that have none. The block is sent even
-    /// if an equal one has a row already, because its writer may have died before it sent anything.
+    /// 1. A transaction gives the block a row in the tree. That comes first, because nodes delete block files without
+    ///    a row.
+    /// 2. The Raft voters of which a quorum has to store the block are chosen.
+    /// 3. The block is sent. That happens even if an equal block had a row already, because the writer of that row may
+    ///    have died before it sent anything.
     async fn send_block(&self, content: Content) -> Result<SentBlock> {
         let sha256 = content.sha256;
         let bytes = content.bytes();
@@ -103,9 +109,10 @@ impl Sender {
             self.queue.submit(ChangeKind::Content(0), register).await?;
         let databases = Arc::clone(&self.tree.databases);
         let others = databases.cluster().others();
-        // Before the Raft voters change, the leader records the future ones in the tree. While those differ from the
-        // present ones, the block needs a quorum of both sets. This is decided only once, because after a further
-        // change the recorded voters would be former ones, which may never answer.
+        // Before the leader changes the Raft voters, it records the future voters in the tree. If the recorded voters
+        // differ from the present ones, a change is under way, and the block needs a quorum of both sets. The sets are
+        // compared only once, here. After a further change they would differ again, but the recorded voters would then
+        // be former members, which may never answer.
         let are_voters_changing = !recorded_voters.nodes.is_empty()
             && recorded_voters.nodes != databases.cluster().quorum_set().voters();
         let quorum_source = Arc::clone(&databases);
@@ -123,7 +130,8 @@ impl Sender {
             .blocks
             .replicate((block, content, is_new), others, required_voters, retry_time, is_hopeless)
             .await?;
-        // Each new set of voters in the tree gets a new version. Publishing fails if that has changed by then.
+        // Each new set of voters in the tree gets a new version. The publishing transaction fails if the version has
+        // changed since, because the new voters may lack this block.
         Ok(SentBlock { id: block.id, voter_set_id: recorded_voters.version })
     }
 
@@ -138,8 +146,9 @@ impl Sender {
         self.queue.submit(ChangeKind::Small, renew).await
     }
 
-    /// Stores the [`LOCAL`] pieces in the tree, except for the last few. `read` returns each one by its offset, and is
-    /// called in order. `note_stored` gets the index and the id of each stored piece.
+    /// Stores the [`LOCAL`] pieces in the tree, and puts their new ids into `upload.pieces`. The content of the last
+    /// few stays in `upload.unstored`. `read` returns a piece by its offset, and is called in order. `note_stored` gets
+    /// the index and the id of each stored piece.
     async fn store_pieces(
         &self,
         mut upload: Upload,
@@ -150,8 +159,8 @@ impl Sender {
             if upload.pieces[index] != LOCAL {
                 continue;
             }
-            // The pieces collect in `upload.unstored`. Each time they fill a transaction and another one follows, they
-            // are stored.
+            // The pieces collect in `upload.unstored`. A full batch is stored only when a further piece follows, so the
+            // last batch is always left for the publishing transaction.
             if upload.unstored_bytes() >= BATCH_BYTES {
                 let batch = std::mem::take(&mut upload.unstored);
                 let store = move |tables: &Tables<'_>| -> Result<Vec<_>> {

@@ -1,8 +1,13 @@
 //! Answers the requests about the content and the attributes of one file or directory.
 //!
-//! The module `routing` calls these handlers for an entry of the *tree*, the replicated store of directories and
-//! ordinary files (`self.tree`). Each version of a file that is open on this node is a [`FileInstance`], and has its
-//! own inode in the kernel. So a program keeps reading its version when another node replaces the content.
+//! The handlers are methods of [`Call`], which is one FUSE `request` with the state that it needs. They translate the
+//! request into calls on `self.tree` (`files` for short), the replicated store of directories and ordinary files. Its
+//! part `content` reads and writes, `attributes` has the metadata, and `cache` decides what the kernel may cache. The
+//! module `routing` picks a handler, and replies with the [`Answer`]. Most requests come to [`Call::on_content`], but
+//! GETATTR and READ have handlers of their own. SQLite databases are served by other handlers.
+//!
+//! Each version of a file that is open on this node is a [`FileInstance`], and has its own inode in the kernel. So a
+//! program keeps reading its version when another node replaces the content.
 //!
 //! A write first stays on this node. It is *published*, which means committed to a quorum, when the file is closed or
 //! synced, or after a short time. Before a change returns to its program, its node *announces* it to the other nodes.
@@ -23,9 +28,11 @@ use litefs_py_files::{
 use litefs_py_fuse::{Attributes, FileHandle, LockOwner, Operation};
 
 impl Call<'_> {
-    /// Whether the request has come through the instance's own inode. It has not if the file used to be a database,
-    /// because the kernel then keeps using the database's inode. The tree tracks the kernel's cache only for the
-    /// instance's own inode, so nothing may stay cached under the other one.
+    /// Whether the request has come through the instance's own inode.
+    ///
+    /// If an SQLite database has been turned into an ordinary file, the kernel goes on using the database's inode.
+    /// `tree.cache` tracks only what is cached under the instance's own inode. So an answer for the database's inode
+    /// must not let the kernel cache anything.
     fn uses_own_inode(&self, instance: FileInstance) -> bool {
         self.request.node == kernel_inode_of(instance)
     }
@@ -38,6 +45,8 @@ impl Call<'_> {
         match self.request.operation {
             Operation::SetAttributes(wanted) => self.set_attributes(instance, wanted).await,
             Operation::Open { flags } => {
+                // After ESTALE, the kernel looks the name up again and repeats the open, but only once. The thread that
+                // got that error is marked, so that its second attempt is recognised.
                 let attempt = if self.take_retry_mark() { Attempt::Last } else { Attempt::First };
                 let handle = self.open_instance(instance, flags, attempt).await?;
                 let keeps_cache =
@@ -51,7 +60,8 @@ impl Call<'_> {
                 let mode = if is_mapped {
                     WriteMode::Mapped { handle: handle.0 }
                 } else if flags.appends() {
-                    // By its number, an append that the kernel resends after a restart is not made twice.
+                    // The kernel resends an unanswered request after a restart of the daemon. The request's number
+                    // keeps it from appending twice.
                     WriteMode::Append { request: self.request.number() }
                 } else {
                     WriteMode::AtOffset
@@ -96,7 +106,8 @@ impl Call<'_> {
         let files = self.tree;
         let thread = self.request.thread;
         let flush = || files.content.flush(instance, handle.0, thread);
-        // A `close` cannot be repeated, so many programs take EINTR for a success (close(2), PEP 475).
+        // A `close` cannot be repeated, so many programs take EINTR for a success (close(2), PEP 475). An interrupted
+        // wait is therefore reported as EIO.
         let flushed = match files.until_decided(flush).await {
             Err(error) if error.errno() == libc::EINTR => errno(libc::EIO),
             flushed => flushed,
@@ -108,6 +119,7 @@ impl Call<'_> {
     /// Handles RELEASE, the last close of a handle. The handle's locks end even if that fails.
     async fn release(&self, instance: FileInstance, handle: FileHandle) -> Result<()> {
         self.note_open_finished(instance);
+        // If `execve` has opened this handle, the file is no longer being executed through it.
         self.context.running_programs.lock().remove(&handle.0);
         let released = self.tree.content.release(instance, handle.0).await;
         let unlocked = self.unlock_handle(handle).await;
@@ -134,7 +146,7 @@ impl Call<'_> {
         if instance.file == ROOT || !self.uses_own_inode(instance) {
             return self.attributes(instance).map(Answer::Attributes);
         }
-        // The tree's revision is read first, so that `allow_caching` notices a change during the `stat`.
+        // The revision is read before the `stat`, so that `allow_caching` notices if the tree changes in between.
         let revision = self.tree.revision();
         let stat = self.tree.attributes.stat(instance)?;
         let times = self.tree.cache.allow_caching(
@@ -210,7 +222,7 @@ impl Call<'_> {
             // This is ftruncate(2).
             (Some(size), Some(_)) => files.content.truncate(instance, size, thread).await?,
             // This is truncate(2), so no close follows that would publish the change. Open, truncate, sync and close
-            // the file here, as a program would.
+            // the file here, as a program would. `catch_up_with` and `refresh` make sure that it is the newest version.
             (Some(size), None) => {
                 let handle = self.new_handle().0;
                 files.catch_up_with(instance.file).await;

@@ -1,9 +1,15 @@
 //! Records *incidents* in the cluster's history: problems, failovers of applications, restores, and planned stops.
 //!
 //! The history has to work without a quorum, so it is not in the Raft log. Each node stores a copy, and
-//! [`IncidentGossip`] sends it to the others, which merge it into theirs. Every node records the changes of
-//! applications, as it applies them from the log. Problems are found by polling the status. Among the nodes that reach
-//! each other only one records problems and sends notifications (see [`IncidentService::reporting_scope`]).
+//! [`IncidentGossip`] sends it to the others, which merge it into theirs. Incidents come from three sources:
+//!
+//! 1. [`IncidentService::observe`] polls the node's status for problems, such as a lost member. Among the nodes that
+//!    reach each other, only one records problems and sends notifications ([`IncidentService::reporting_scope`]).
+//! 2. [`IncidentService::follow_applications`] records what happens to applications, such as a failover. Every node
+//!    does that, as it applies the changes from the log.
+//! 3. [`IncidentService::announce_stop`] and [`IncidentService::note_restore`] record what their callers report.
+//!
+//! A *receiver* is a configured destination of notifications. An incident lists the receivers that may be told of it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,8 +45,11 @@ const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Records incidents, and owns the parts that spread and report them.
 pub struct IncidentService {
     context: Arc<NodeContext>,
+    /// What the other members have reported about their condition.
     health: Arc<HealthView>,
+    /// This node's copy of the history. `with_incidents` runs a closure on its locked list.
     pub history: Arc<History>,
+    /// Sends the notifications to the receivers.
     pub notifier: Arc<Notifier>,
     gossip: IncidentGossip,
     /// When an application last ran on this machine, which is kept in a file across restarts.
@@ -119,9 +128,9 @@ impl IncidentService {
 
     /// Returns what this node reports on, or `None` if another node is the one that records problems and notifies.
     ///
-    /// With a quorum, the leader reports on the whole cluster. Without one, the reachable member with the lowest id
-    /// reports for the minority. But if a reachable member is ready, it has a leader. Then only this node is cut off, and
-    /// it reports nothing.
+    /// With a quorum, the leader reports on the whole cluster. Without a quorum, the reachable member with the lowest
+    /// id reports for the minority. There is one exception: a reachable member that is ready to serve has a leader. So
+    /// only this node is cut off from the quorum, and it reports nothing.
     fn reporting_scope(&self, status: &Status) -> Option<ReportingScope> {
         if status.quorum.ok {
             return self.context.membership.leads().then_some(ReportingScope::Cluster);
@@ -140,6 +149,7 @@ impl IncidentService {
 
     /// Turns each applied change of the applications into incidents.
     async fn follow_applications(self: Arc<Self>, mut changes: Receiver<ApplicationsChange>) {
+        // It remembers what has happened to the last run of each application.
         let mut instances = InstanceTracker::default();
         loop {
             let ApplicationsChange { index, before, after } = match changes.recv().await {

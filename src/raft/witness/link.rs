@@ -1,10 +1,15 @@
 //! This node's requests to the witness, the third machine that lends its Raft vote to one of two nodes.
 //!
-//! The witness keeps a *record* that names the holder of the vote. [`WitnessLink`] reads that record, *swaps* it
-//! (compare-and-swap), and caches the last answer for status reports and for the task that borrows the vote. It finds
-//! the witness by its *registration*, which is an entry of the Raft log with the witness's address and token.
+//! If one of the two nodes fails, the other borrows that vote, and so keeps a quorum. The witness keeps a *record* that
+//! names the borrower. [`WitnessLink`] is the client for that record, and makes no decisions itself:
 //!
-//! Each request also describes this node, so that the witness can refuse a restored image or a clone of it.
+//! 1. `registration` finds the witness. A *registration* is an entry of the Raft log with its address and token.
+//! 2. `read_record`, `swap_record` (compare-and-swap) and `test_disk` are the requests. All go through `send`, which
+//!    adds a description of this node, so that the witness can refuse a restored image or a clone of it.
+//! 3. `last_answer`, `wait_for_record` and `witness_time_ms` use the cached last answer, which `poll` keeps fresh.
+//!
+//! The task that borrows the vote shares this object with the rest of the node. So the object also carries two things
+//! for that task: the check for disk space (`check_room`), and the news of a dead process (`note_death`).
 //!
 //! # Rules
 //! - **Each request names the node's last committed entry.** The witness remembers the highest one as the record's
@@ -62,9 +67,10 @@ struct WitnessSession {
     client: Arc<dyn Witness>,
     /// The record in the last answer. If the witness was restored from a backup, it learns its newer record from this.
     last_record: Option<WitnessRecord>,
-    /// The id of the last answer, or 0 before the first. Repeating it proves that this process was alive when that answer
-    /// was given, which a request alone, delayed by the network, does not. The witness needs that to tell a restart, in
-    /// which two processes never overlap, from a clone.
+    /// The id of the last answer, or 0 before the first. The next request repeats it, and so proves that this process
+    /// was alive when that answer was given. A request alone proves no time, because the network may have delayed it.
+    /// The witness needs the proof to tell a clone from a restart: only a clone is alive at the same time as the
+    /// original.
     receipt: u64,
 }
 
@@ -73,6 +79,8 @@ pub struct WitnessLink {
     /// How long a leader waits for the other node before it borrows the vote: 0.5 s by default. All other times that
     /// concern the witness are multiples of it.
     pub base_delay: Duration,
+    /// This process's random id, and its `credibility`: the evidence that it is the original, such as having held the
+    /// vote. It also has the witness's id as a Raft voter, if this node may borrow the vote.
     pub(super) identity: Mutex<ProcessIdentity>,
     /// Fails if this node's disk is too full for it to work alone. It is called before the vote is borrowed.
     pub(super) check_room: CheckRoom,
@@ -179,7 +187,7 @@ impl WitnessLink {
 
         let caller = Some(self.caller(last_record.clone(), *receipt));
         let answer = match client.ask(Question { caller, ..question }).await {
-            // `recognition` says whether the witness takes the caller for a copy. Only an old release leaves it out.
+            // `recognition` says whether the witness takes the caller for a clone. Only an old release leaves it out.
             Ok(answer) if answer.recognition.is_none() => Err(WitnessError::TooOld),
             answer => answer,
         };

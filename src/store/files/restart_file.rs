@@ -44,8 +44,8 @@ const LENGTH_WORD: usize = 1;
 /// A checksum over the sequence number, the length and the bytes.
 const CHECKSUM_WORD: usize = 2;
 
-/// The changes may take as many words as the list of users does, plus this many. After that the whole list is written
-/// again. So the cost of writing it never exceeds that of the changes before it.
+/// The appended changes may take as many words as the list of users does, plus this many. After that the whole list is
+/// written again. So writing the list never costs more than the changes before it did.
 const CHANGE_WORDS_MIN: usize = 1024;
 
 /// A value in the file.

@@ -5,9 +5,15 @@
 //! [`Adoption::plan_places`] finds the [`InitialContent`] of each place. The other checks refuse a copy that does not
 //! fit on the mount, and an update that would leave data behind.
 //!
-//! An [`Adoption`] is the command's plan. Its `payload` is the application (a command, systemd units or a Compose
-//! project) with the places that it is to have, and its `inspection` is what was found on this machine. `data` is the
-//! application's directory on the mount.
+//! An [`Adoption`] is the command's plan. This file reads three of its fields:
+//!
+//! - `settings` are the user's options. `--replicate PATH` makes a path a place, and `--local PATH` leaves it off the
+//!   mount. `settings.app_directory()`, called `data` here, is the application's directory on the mount.
+//! - `payload` is the application (a command, systemd units or a Compose project), with the places that it is to have.
+//! - `inspection` has its processes and containers on this machine, and collects the warnings for the user in `notes`.
+//!
+//! It fills in the others: `places`, which pairs each place with its initial content, `dropped`, the former places that
+//! an update gives up, and the sizes `database_bytes` and `container_layer_bytes`.
 
 use super::{Adoption, InitialContent};
 use std::collections::{BTreeSet, HashSet};
@@ -101,7 +107,7 @@ impl Adoption {
             check_complete(&data)?;
         }
 
-        // Find out where each place gets its first content from.
+        // Each place is on the mount already, is copied from its usual path, is copied from a container, or is empty.
         let mut files_to_copy = HashSet::new();
         for place in &self.payload.places {
             let is_on_mount =
@@ -192,9 +198,9 @@ impl Adoption {
 
     /// Fails if an update would lose data that the application has written outside its places.
     ///
-    /// `active` is the node on whose machine the application runs, and `left_behind` are the unreplicated paths at which
-    /// its guard has found files. The update replaces the containers, and may start them on another machine. So the user
-    /// has to decide about each path, with `--replicate` or `--local`.
+    /// `active` is the node on whose machine the application runs. `left_behind` are the unreplicated paths at which
+    /// the application's supervisor there has found files. The update replaces the containers, and may start them on
+    /// another machine. So the user has to decide about each path, with `--replicate` or `--local`.
     pub fn check_decided(&self, active: &str, left_behind: &[String]) -> Result<(), GuardError> {
         let choices = &self.settings.path_choices;
         let in_containers = choices.in_containers.iter().map(|chosen| chosen.path.as_path());
@@ -229,7 +235,7 @@ impl Adoption {
             .collect()
     }
 
-    /// The number and the size of all files that go to the mount, including the images.
+    /// The number and the size of all files that go to the mount, including a Compose project's Docker images.
     pub fn size_to_copy(&self) -> TreeSize {
         let images =
             self.bundle.iter().flat_map(ProjectBundle::images).filter_map(|(_, bytes)| bytes);

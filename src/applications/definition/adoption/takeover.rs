@@ -10,6 +10,11 @@
 //! | at its `usual_path` on this machine, such as `/var/lib/gitea` | by a [`Transfer`], mostly before the application stops |
 //! | nowhere yet | after the stop, if some have appeared at that path |
 //! | in the writable layer of a container | after the stop, out of a snapshot of that container ([`KeptContainer`]) |
+//!
+//! The plan has the user's `settings`, the application to run (`payload`), what was found on this machine
+//! (`inspection`), and each of the `places` with its [`InitialContent`]. Its `original` is `None` for an update.
+//! The [`Definition`] is what all machines are going to run. Its `observed` has facts about the application on this
+//! machine, such as the names of its users. An [`Installation`] names the application's local files on this machine.
 
 use super::places::FilesInContainer;
 use super::{Adoption, InitialContent};
@@ -40,9 +45,10 @@ impl Adoption {
         !self.places_to_copy().is_empty()
     }
 
-    /// Returns how to undo the addition. Call it before the transfer begins. The undoing finds out how far the addition
-    /// has got from `release`, its number in the application's history, and from `revision`, a counter that the cluster
-    /// increments when it approves the new definition.
+    /// Returns how to undo the addition. Call it before the transfer begins.
+    ///
+    /// The two numbers let the undoing find out how far the addition has got. `release` is the addition's number in the
+    /// application's history. `revision` is a counter that the cluster increments when it approves the new definition.
     pub fn undo_plan(&self, release: u64, revision: u64) -> UndoPlan {
         let data = self.settings.app_directory();
         UndoPlan {
@@ -119,8 +125,9 @@ impl Adoption {
         transfer.complete(progress)
     }
 
-    /// Gives the files that were on the mount already the uids and gids that their owners have on this machine, which
-    /// the newly copied files have. They may still have those of another machine.
+    /// Makes the owners of old and new files agree. A user can have another uid on each machine. The newly copied files
+    /// have this machine's uids and gids, while those that were on the mount already may have another machine's. So the
+    /// old files get this machine's ids too.
     fn renumber_owners(
         &self,
         transfer: &Transfer,
@@ -128,7 +135,7 @@ impl Adoption {
     ) -> Result<(), GuardError> {
         let Some(facts) = &definition.observed else { return Ok(()) };
         let has_owned_files = !facts.users.is_empty() && !self.places.is_empty();
-        // Otherwise the application may be using the files on another machine, so their owners have to stay.
+        // If none of these holds, the application may be using the files on another machine, so their owners must stay.
         let will_use_them_here =
             self.has_places_to_copy() || self.is_addition() || !self.inspection.pids.is_empty();
         if !has_owned_files || !will_use_them_here {
@@ -165,7 +172,8 @@ impl Adoption {
         let scratch = Installation::new(&self.settings.name).scratch_directory();
         let extract_and_copy = || {
             // An addition has made the snapshot at the stop, and an update makes it here. `docker cp` would fail on the
-            // container itself, because it binds a file that exists only while the cluster lets it run on this machine.
+            // container itself: the container has a bind mount of a file that exists only while the cluster lets the
+            // application run on this machine.
             let existing =
                 self.kept_containers().iter().find(|kept| kept.original == container.name());
             let snapshot = match existing {

@@ -1,18 +1,29 @@
-//! How the write-behind queue of an application ([`PendingChanges`]) sends its changes to the Raft log.
+//! Sends the changes in an application's write-behind queue, [`PendingChanges`], to the Raft log.
 //!
-//! The changes are *pending commits*, SQLite transactions that have already returned, and *records*, which describe
-//! changes of ordinary files. The pure state machine `state.pending` says when they are due, and
-//! [`PendingChanges::send_if_due`] then takes one of two ways:
+//! With *write-behind*, a call returns before the log has its change. Say that an application renames an upload, and
+//! then inserts a row. Its queue now has a *record*, which describes a change of an ordinary file, and a *pending
+//! commit*, an SQLite transaction that is only in the local WAL. A queue serves one *epoch*, which is one period in
+//! which this node may run the application. [`PendingChanges::send_if_due`] runs after each update of the queue:
 //!
-//! - **With commits,** it proposes one *bundle*: a transaction for each database, and a *batch* of all records. Only one
-//!   bundle is on its way at a time. The log accepts or refuses it as a whole, which is its *verdict*.
-//! - **Without commits,** it proposes the batch alone. If that fails, the records are written as an ordinary transaction.
+//! 1. **If commits are pending,** `send_bundle_if_due` and `propose_bundle` make one log entry, a *bundle*. It has a
+//!    transaction for each database, and a *batch*, which is all uncommitted records. One bundle is sent at a time. The
+//!    log accepts or refuses it as a whole, and `verdict_handler` acts on that *verdict*.
+//! 2. **If there are only records,** `send_records_if_due` and `propose_or_fold_records` propose the batch alone. If
+//!    that fails, the records are written as an ordinary transaction.
 //!
-//! A record is *decided* when it needs no more sending. It is then committed, or it is in `lost+found` because the queue's
-//! *epoch*, this run of the application, has ended. Records have their own numbers (`i64`) from the [`RecordStore`].
+//! If no verdict comes for a while, the changes are synced to this node's disk ([`super::local_sync`]).
 //!
-//! The `note_` and `mark_` methods of `state.pending` only keep its books. If no verdict comes for a while, the changes
-//! are synced to this node's disk ([`super::local_sync`]).
+//! The records are kept and numbered by the [`RecordStore`]. The rest is in the queue's [`State`], behind a mutex:
+//!
+//! | Field | Meaning |
+//! |---|---|
+//! | `pending` | A state machine without I/O. It lists the commits' WAL frames, and says when to send. |
+//! | `databases` | The databases that have pending commits |
+//! | `timer` | When `send_if_due` runs again. Like all times here, it counts from the node's start. |
+//! | `sent_id` | The id of the bundle that waits for its verdict |
+//!
+//! The `note_` and `mark_` methods only tell `pending` what has happened. `update` locks the state and changes it, and
+//! then `send_and_notify` calls `send_if_due` and wakes the calls that wait for their changes.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -94,8 +105,8 @@ impl PendingChanges {
             return Some(due);
         }
         state.pending.mark_sent(now);
-        // A batch is all uncommitted records, in the form for the log. The queue's lock is held, so no change is added
-        // between the two calls, and the bundle has all changes up to one moment. That is also why it has no size limit.
+        // The queue's lock is held, so no change is added between `mark_sent` and `announce_batch`. The bundle thus has
+        // all changes up to one moment. Leaving a record out would break that, so this batch has no size limit.
         let batch = store.announce_batch(self.epoch).map(|it| it.batch);
         if batch.is_none() {
             // No record is uncommitted, so nobody has to go on waiting for one.
@@ -148,6 +159,7 @@ impl PendingChanges {
                 this.update(|State { pending, databases, sent_id, .. }| {
                     *sent_id = None;
                     pending.note_accepted(this.now());
+                    // The records up to this number need no more sending.
                     pending.note_records_decided(last_record);
                     databases.retain(|name, _| pending.has_commits_of(name));
                 });
@@ -167,8 +179,8 @@ impl PendingChanges {
         })
     }
 
-    /// Gives up all pending commits, which their databases then undo. The databases are told first, without the queue's
-    /// lock, and then those who wait.
+    /// Gives up all pending commits. First their databases undo them, without the queue's lock. Only then are the
+    /// waiting calls woken.
     pub(super) fn refuse(self: &Arc<Self>) {
         let databases = {
             let state = &mut *self.state.lock();
@@ -233,7 +245,7 @@ impl PendingChanges {
     ///
     /// It first proposes `batch`. If there is none or the log refuses it, the store *folds* the records: it commits
     /// them as an ordinary transaction of its database of directories and files. If the epoch has ended, that
-    /// transaction moves their content to `lost+found`, which also counts as success here.
+    /// transaction moves their content to `lost+found`. That also counts as success, because nothing is left to send.
     async fn propose_or_fold_records(&self, batch: Option<AnnouncedBatch>) -> bool {
         // A stopping node waits for the verdicts on all its proposals. So nothing is proposed during an outage, when no
         // verdict can come.

@@ -1,14 +1,27 @@
-//! Applies writes and truncations to a *draft*: an open file's version, plus the writes that only this node has.
+//! Applies writes, appends, truncations and punched holes to a [`Draft`].
 //!
-//! Each edit takes up to four steps:
+//! A *draft* is the opened version of a file, plus the writes that only this node has so far. If another node commits a
+//! version meanwhile, the draft is *merged*: only the ranges that were written here are put onto that version. The
+//! versions are in the [`Tree`], the replicated database of all files. The edits use these fields of the draft:
 //!
-//! 1. It checks that it undoes no change of another node ([`Draft::refuse_if_unread_changes`]).
-//! 2. It [stores the bytes](super::spooling) in the *spool*, the draft's file on this node's disk. The content is a list
-//!    of *pieces* of 64 KiB, each of which is a [`HOLE`], [`LOCAL`] (in the spool), or stored in the cluster.
-//! 3. It [lists the written range](super::written). If another node commits a version meanwhile, the draft is *merged*
-//!    into it, which means that only the listed ranges are written onto that version.
-//! 4. It saves the draft's metadata, with the kind of [`Change`] that the draft now has ([`Draft::finish_edit`]). That
-//!    kind decides later how the draft is committed, and who wins a conflict.
+//! | Field | Meaning |
+//! |---|---|
+//! | `pieces` | An id for each 64 KiB: [`HOLE`] for zeros, [`LOCAL`] if it is in the spool, or else the cluster's id |
+//! | `overwrites` | Small writes that are in the spool, while the rest of their piece has stayed in the cluster |
+//! | `sent` | The pieces that were uploaded ahead of the commit |
+//! | `unread_changes` | Other nodes' bytes that a merge has brought in, and that no program has read since |
+//! | `state.entry` | The draft's present size and modification time, and the number of the opened version |
+//! | `state.change` | The kind of [`Change`] so far. It decides how the draft is committed, and who wins a conflict. |
+//! | `state.edits` | When the edits were made, under which file locks, and how far they have truncated the file |
+//!
+//! The *spool* is the draft's file on this node's disk. [`Draft::write`] shows the four steps of an edit, of which the
+//! other edits take those that they need:
+//!
+//! 1. `refuse_if_unread_changes` checks that the edit undoes no change of another node.
+//! 2. `store_bytes` puts the bytes into the spool. It either keeps them as an overwrite, or calls `copy_and_write`,
+//!    which first copies the whole pieces there, and so makes them [`LOCAL`].
+//! 3. `mark_written` lists the range for a later merge.
+//! 4. `finish_edit` updates `state`, and saves it so that the draft survives a restart of the daemon.
 
 use std::ops::Range;
 use std::time::Instant;
@@ -47,8 +60,8 @@ impl Draft {
     /// Writes the `pages` that the kernel writes back from a memory mapping, but only the bytes that a program has
     /// changed. Returns the offset of the first of these, or `None` if there is none.
     ///
-    /// A merge gives the open file a new draft, while the mapping may still show an old one. `before_merges` are those
-    /// old drafts. A byte that equals theirs is only outdated, and is no change.
+    /// A merge gives the open file a new draft, while the mapping may still show an old draft. `before_merges` are
+    /// those old drafts. A byte of `pages` that equals an old draft's byte is merely outdated, and is not written.
     pub fn write_mapped(
         &mut self,
         tree: &Tree,
@@ -96,8 +109,8 @@ impl Draft {
             self.prepare_piece_for_edit(tree, (size / PIECE_BYTES) as usize)?;
         }
         self.resize(size)?;
-        // A merge keeps nothing of another node's version beyond `truncated_to`. Truncating an empty file counts too,
-        // because that version need not be empty.
+        // A merge drops all bytes of another node's version beyond `truncated_to`. So truncating an empty file to 0 is
+        // recorded too, because the other node's version need not be empty.
         if shrinks || size == 0 {
             self.state.edits.truncated_to =
                 Some(self.state.edits.truncated_to.map_or(size, |cut| cut.min(size)));
@@ -149,8 +162,10 @@ impl Draft {
         Ok(self.save()?)
     }
 
-    /// Forgets the writer's file locks if the draft is still unchanged. They are noted before each edit, so that losing
-    /// one keeps the draft from being committed. But an edit that has changed nothing depends on no lock.
+    /// Forgets the writer's file locks if the draft is still unchanged.
+    ///
+    /// The writer's locks are noted before each edit, and the draft is not committed if one of them is lost. If the
+    /// edit has then changed nothing, no content depends on those locks, so their loss must not matter.
     pub fn forget_locks_if_unchanged(&mut self) {
         if self.state.change == Change::None {
             self.noted_locks = None;

@@ -1,8 +1,9 @@
 //! Carries out the steps of an *operation* that goes well: an addition, update, rollback or restore of an application.
 //!
 //! An operation makes a *release*: other data, a new *definition* of what the machines run, or both. A process called
-//! the *worker* drives it, and may *offer* the definition. That takes effect when it is *approved*, under the next
-//! *revision*. Each machine's *guard* process then installs it. The steps come in this order:
+//! the *worker*, usually the user's command, requests each step through the Raft log. An update, for example, *offers*
+//! a definition with a new image. That takes effect when it is *approved*, under the next *revision* number. On each
+//! machine, the application's supervisor, its *guard*, then installs it. The steps come in this order:
 //!
 //! | Method | New phase | What happens |
 //! |---|---|---|
@@ -15,8 +16,18 @@
 //!
 //! For an application that runs on every machine, `begin_rolling` can take the place of `pause` to `begin_trial`.
 //!
-//! A [`Transition`] is one log entry (`index`) at work on copies of the application, its release `history` and its
-//! `approval`. The caller stores the operation that a step returns, and discards all copies after an error.
+//! They are methods of [`Transition`], which is what the log entry at `index` and `time_ms` may change:
+//!
+//! - `history` has the ended releases, the `operation` under way, and in `saved` the checksums of the data that each
+//!   release's operation has saved. Its `present` release is the one in effect.
+//! - `application` has the `goal` (to run, or why not), the `guards` that are able to run it, and the *grants*, each of
+//!   which lets one machine run it. `grant_count` counts all grants so far. A new application is `None` until its first
+//!   guard has reported.
+//! - `approval` has the approved definition and its revision.
+//!
+//! These are copies, which the caller discards after an error. The caller also stores the operation that a step
+//! returns. [`Before`] says where the data from before the operation are: in the backup, in a local copy, or, for an
+//! addition, still with the installation that is taken over.
 
 use super::{OperationConflict, Transition};
 use crate::cluster::applications::operation::{DataState, Operation, StateAtPause, Worker};
@@ -132,7 +143,8 @@ impl Transition<'_> {
         } else {
             StateAtPause::Working
         };
-        // A failure brings back the application's own version number, below which no machine may start it.
+        // No machine may start an older version of the application than `version`. The new release may raise that, so
+        // the present value is kept, to be put back if the release fails.
         operation.earlier_version.clone_from(&application.version);
         if operation.state_at_pause != StateAtPause::Stopped {
             application.stop_with_goal(Goal::Pause);
@@ -231,7 +243,8 @@ impl Transition<'_> {
         if operation.state_at_pause == StateAtPause::Stopped {
             return false;
         }
-        // A new definition starts even a halted application, and guards appear once they have installed it.
+        // A new definition starts even a halted application. It needs no listed guard, because each guard is listed
+        // once it has installed the definition.
         if operation.offer.is_some() {
             return true;
         }
@@ -277,8 +290,8 @@ impl Transition<'_> {
         self.approve(definition);
         let Some(application) = &mut self.application else { return };
         application.guards.clear();
-        // If the application runs on every machine, no machine waits for its turn to be replaced. `Reject` tells each
-        // instance to stop without taking another client.
+        // An application that runs on every machine has one instance on each. A rolling update replaces them in `turn`,
+        // but here all stop together. `Reject` tells an instance to stop without taking another client.
         if let Some(instances) = &mut application.instances {
             instances.turn = None;
             for instance in instances.by_node.values_mut() {
