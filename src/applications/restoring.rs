@@ -1,12 +1,18 @@
 //! Coordinates a restore from the backup with the applications whose directories it changes.
 //!
-//! The restore becomes an [`Operation`] of each such application: a series of steps in the Raft log, which this process
-//! drives under a lease. The cluster then starts the applications again whatever becomes of the command, and never on a
-//! mixture of two states.
+//! The restore becomes an [`Operation`] of each such application: a series of steps in the Raft log, each an [`Action`]
+//! that `Operation::act` records. This process drives the operations under a lease. If it dies, the lease runs out, and
+//! the cluster starts the applications again, never on a mixture of two states.
 //!
-//! The command uses [`RestoreOperations`] in this order: `begin`, `back_up`, `stop_and_save`, the restore itself within
-//! `while_writing`, `verify_restored`, and `start_all`. After a failure, it ends with `start_unchanged` or
-//! `revert_and_start` instead.
+//! The command first finds the applications with [`affected_by`], and then uses [`RestoreOperations`] in this order:
+//!
+//! 1. `begin` opens the operations, and `back_up` updates the backup while the applications still run.
+//! 2. `stop_and_save` stops them, and records their saved state (`SaveState`) and that their data will change
+//!    (`Change`).
+//! 3. The restore itself, an [`InPlace`], runs within `while_writing`, and `verify_restored` checks it.
+//! 4. `start_all` starts them on the restored data (`Try`).
+//!
+//! After a failure, it ends with `start_unchanged` (`Cancel`) or `revert_and_start` (`Fail`) instead.
 
 use std::path::Path;
 
@@ -33,7 +39,8 @@ pub fn affected_by<'a>(
 }
 
 /// A warning for the user if the application ran other code or options (another *definition*) at the time that is
-/// restored, and `None` otherwise.
+/// restored, and `None` otherwise. A restore brings back only data. `history` lists the application's *releases*, each
+/// with the definition that it ran.
 pub fn note_on_code(name: &str, history: &ReleaseHistory, restored_ms: i64) -> Option<String> {
     let (then, present) = (history.release_at(restored_ms)?, history.effective().next_back()?);
     (then.definition != present.definition).then(|| {
@@ -78,7 +85,8 @@ impl<'a> RestoreOperations<'a> {
                 Err(_) if is_stopped => continue,
                 checked => checked?,
             }
-            // A restore does not depend on the definition, so it names neither a revision of that nor its software.
+            // An update names the revision of the definition that it builds on, and the software that runs. A restore
+            // changes only data, so it names neither.
             let (revision, software) = (None, "");
             let operation = Operation::begin(context, ReleaseKind::Restore, revision, software)?;
             participants
@@ -111,8 +119,8 @@ impl<'a> RestoreOperations<'a> {
             operation.pause()?;
         }
         for Participant { operation, directory } in &self.participants {
-            // Record the saved state, to which a failed restore goes back. If the data cannot be saved, that is no
-            // error here: the restore itself decides whether it may replace them.
+            // Record the saved state, to which a failed restore goes back. `saved_in` says where it is kept. If the
+            // data cannot be saved, that is no error here: the restore itself decides whether it may replace them.
             if has_backup && let Ok((saved_in, state)) = backup::save(operation.context, directory)
             {
                 operation.act(Action::SaveState { before: saved_in, state })?;

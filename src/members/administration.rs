@@ -1,16 +1,25 @@
 //! Carries out operators' requests about members, join tokens and the cluster's CA, such as `litefs-py member remove`.
 //!
+//! The members are listed twice. The *registry*, a part of the replicated state, has the join tokens and the
+//! [`IntendedRole`] that each member should have. Raft's membership says who really votes, and follows the registry as
+//! soon as that is safe. Until then, a member has a *waiting change*. Each node has a [`MembershipManager`], and a
+//! request takes these steps:
+//!
 //! 1. The API of any node passes a [`MemberRequest`] to [`MembershipManager::administer`], which sends it to the leader.
-//! 2. The leader checks it in `execute`, and refuses a change that would cost the cluster its quorum.
-//! 3. `change_registry` writes the change into the *registry*, which is the list of members with their
-//!    [`IntendedRole`], and of tokens, in the replicated state.
+//! 2. The leader picks its handler in `execute`. The handler refuses a change that would cost the cluster its quorum.
+//! 3. `change_registry` writes the change into the registry.
 //! 4. `reconcile_and_wait` adjusts Raft's membership to the registry, as far as that is safe at the moment. The rest
 //!    continues in the background.
 //!
-//! The operator's answer is a [`Told`]: `Done` if the change is complete, and `Accepted` if it is still going on. The
-//! *roster* is this node's copy of Raft's list of members, which `current_members` returns once it has caught up. The
-//! *mesh* is the set of connections to them. A voter that is removed is first `Leaving`, which can be cancelled, and step 4
-//! makes it `Removed` when that is safe. Until Raft has followed the registry, a member has a *waiting change*.
+//! For example, removing a voter first registers it as `Leaving`, which `member promote` can still cancel. Step 4 makes
+//! it `Removed` for good, once the other voters can do without it.
+//!
+//! [`Told`] is the answer for the operator: `Done` if the change is complete, `Accepted` if it is still going on, or
+//! the data that were asked for. The handlers for tokens and roles are in this file. Those for addresses, the CA and
+//! the witness (a service without data that breaks the tie between two nodes) are in other files.
+//!
+//! Of the manager's fields, `roster` is this node's copy of Raft's membership, which `current_members` returns once it
+//! has caught up. `mesh` has the connections to the members. `removed` is set when this node learns of its own removal.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -151,7 +160,8 @@ impl MembershipManager {
         }
     }
 
-    /// Reports how far the files of an older format are converted, and rebuilds their database once all are.
+    /// Reports how many of the mount's ordinary files are still stored in an older format. Once none is, it rebuilds
+    /// the internal database that stores them. A cluster that replicates with LiteFS has no such files.
     async fn upgrade_files(&self) -> Result<Told, MemberRefusal> {
         let Some(files) = self.files.get() else {
             return Err(if self.config.has_files() {
@@ -228,7 +238,8 @@ impl MembershipManager {
         Ok(Told::Done { name, id })
     }
 
-    /// Refuses a change of a member's role that comes too late, that changes nothing, or that would cost the quorum.
+    /// Refuses to give a member the new `role` if its removal is final, if it has that role already, or if that would
+    /// cost the quorum. Asking for the present role is allowed while a change waits, because it cancels that change.
     fn check_role_change(
         &self,
         members: &MemberList,

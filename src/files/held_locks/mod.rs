@@ -11,6 +11,10 @@
 //! Both map a [`Locker`] (the key: a file and the kernel's id of the lock owner) to a [`Holder`] (the process).
 //! [`checks`] stops the changes of a process whose lock has lapsed or is lost. Programs keep running while the daemon
 //! restarts, so [`list`] saves the locks in the data directory.
+//!
+//! A lock in the directory of an application that this node runs *needs no lease*, because the application's next start
+//! frees it. If all locks are of this kind, a renewal needs no commit. They still lapse, unless the node has had a
+//! quorum within the lease time. The list's `confirmed_at` says when it last had one.
 
 mod checks;
 mod holder;
@@ -68,7 +72,7 @@ impl HeldLocks {
     /// Loads the locks that the previous daemon has saved. `start` says whether this daemon resumes that one's mount.
     pub fn load(directory: &Path, lease: LeaseTiming, start: Start) -> Self {
         let mut list = LockList::load(directory, start);
-        // This time is not saved, so locks without a lease are trusted for one lease time from the start.
+        // `confirmed_at` is not saved, so locks that need no lease are trusted for one lease time from now.
         list.confirmed_at = (lease.clock)();
         Self { directory: directory.to_owned(), lease, list: Mutex::new(list) }
     }

@@ -1,16 +1,20 @@
-//! Chooses how a *draft*, the writes to an open file that only this node has, is committed as the file's next version.
+//! Chooses how a *draft*, the writes to an open file that only this node has, is *published*: committed as the file's
+//! next version.
 //!
-//! Versions live in the *tree*, the replicated SQLite database of all ordinary files, as lists of *pieces* of 64 KiB.
-//! The draft of a removed file is dropped. For any other, [`Publisher::send`] tries these routes in order:
+//! Ordinary files live in the *tree*, a replicated SQLite database in which each has a row, its [`Entry`]. The
+//! [`Publisher`] commits drafts to it. For each try it makes an [`Attempt`], in which `state` is a snapshot of the
+//! draft's state, and `open.draft` is the draft itself. [`Publisher::send`] takes the first of these ways that works:
 //!
-//! | Route | It is tried if the draft | It declines if |
-//! |---|---|---|
-//! | [`small`](super::small) | Is a [`SmallChange`] | The file has a newer version, or the route saves nothing |
-//! | [`append`](super::append) | Only appends | The draft is late, and another node has written since |
-//! | [`upload`](super::upload) | Is still not committed | Never |
+//! 1. If a program has removed the file ([`was_removed`]), the draft is dropped.
+//! 2. `send_small` commits a draft that changes little (a [`SmallChange`]) in one step. It declines if the file has got
+//!    a newer version meanwhile, or if an upload would be as cheap.
+//! 3. `send_appended` adds a draft that only appends to the file's newest version. It declines if the draft should have
+//!    been committed long ago, and another node has written since.
+//! 4. `send_upload` sends the content ahead of the commit, and never declines.
 //!
-//! The first two also decline a draft that must not become the next version ([`Publisher::publishable_entry`]). Only an
-//! upload can *set a draft aside*, which means to store it in `lost+found`.
+//! The last three are the *routes*, and each has a file of its own. [`Publisher::publishable_entry`] tells them whether
+//! the draft may still become the next version. If it may not, it has to be *set aside*: stored in `lost+found`. Only
+//! an upload can do that, so the other routes then decline.
 //!
 //! # Rules
 //!
@@ -39,15 +43,17 @@ pub(super) enum RouteResult {
     Declined,
 }
 
-/// Whether a program has removed the file, so that its draft may be dropped.
+/// Whether a program has removed the file, so that its draft may be dropped. `origin` says whether the file's name was
+/// committed when the draft began (`Tree`) or not yet (`NewName`).
 pub(super) fn was_removed(
     tree: &Tree,
     tables: &Tables<'_>,
     file: FileId,
     origin: Origin,
 ) -> Result<bool> {
-    // In an application's directory, `open` can create a file before the name is committed, and that commit can fail.
-    // Such a file has no entry either, but nobody has removed it, so its draft has to be kept.
+    // A missing entry means a removal only if the file once had an entry. In an application's directory, `open` can
+    // create a file before the name is committed, and that commit can be lost (`has_lost_file`). Nobody has removed
+    // such a file, so its draft has to be kept.
     let was_committed = origin != Origin::NewName && !tree.own_records.has_lost_file(file);
     Ok(match tables.entries().get(file)? {
         Some(entry) => entry.is_removed(),
@@ -57,7 +63,8 @@ pub(super) fn was_removed(
 }
 
 impl Publisher {
-    /// Gets the draft to the cluster by the cheapest route that works.
+    /// Gets the draft to the cluster by the cheapest route that works. `writer` is the lock that keeps programs from
+    /// writing to the draft meanwhile.
     pub(super) async fn send(
         self: &Arc<Self>,
         writer: &WriterGuard<'_>,
@@ -66,7 +73,8 @@ impl Publisher {
         if self.can_drop_with_its_file(&attempt).await? {
             return Ok(Outcome::Discarded);
         }
-        // A file that two nodes use as shared memory is always set aside.
+        // Programs use the file as shared memory, and those on another node did so first. Such a draft is always set
+        // aside, which takes an upload.
         if attempt.state.write_pattern() == WritePattern::SharedMemory {
             return self.send_upload(writer, &attempt).await;
         }
@@ -87,7 +95,8 @@ impl Publisher {
         self.send_upload(writer, &attempt).await
     }
 
-    /// Whether the file was removed, and no failed attempt has destined the draft for `lost+found`.
+    /// Whether the file was removed, and the draft may go with it. A draft that an earlier attempt has failed to
+    /// publish is set aside instead, unless the cause was a full disk (`is_set_aside_on_removal`).
     async fn can_drop_with_its_file(&self, attempt: &Attempt) -> Result<bool> {
         let state = &attempt.state;
         let file = state.entry.id;
@@ -100,7 +109,15 @@ impl Publisher {
             && self.context.queue.submit(ChangeKind::Small, is_gone).await?)
     }
 
-    /// Returns the file's entry if the draft may become its next version, and `None` if it has to be set aside.
+    /// Returns the file's entry if the draft may become its next version. Returns `None` if the draft has to be set
+    /// aside, for one of these reasons, in the order of the checks:
+    ///
+    /// 1. A file lock under which it was written is lost.
+    /// 2. The file was removed.
+    /// 3. The draft is *fenced*: marked for `lost+found` already, as after the loss of the right to write its
+    ///    directory.
+    /// 4. A database hides the file.
+    /// 5. This node may not write one of the file's paths.
     pub(super) fn publishable_entry(
         &self,
         tables: &Tables<'_>,
@@ -112,8 +129,7 @@ impl Publisher {
                 return Ok(None);
             }
         }
-        // A draft is fenced if it is known in advance that it has to be set aside. That can happen during the attempt,
-        // so this reads the draft itself, and not the attempt's snapshot.
+        // The draft can be fenced during the attempt, so this reads the draft itself, and not the attempt's snapshot.
         let is_fenced = attempt.open.draft.lock().state.stage.is_fenced();
         let Some(entry) = tables.entries().get_unless_removed(attempt.state.entry.id)? else {
             return Ok(None);
@@ -124,8 +140,8 @@ impl Publisher {
         let path = tables.entries().path(entry.id)?;
         // A replicated database may have taken the file's place, and nobody would find the new version.
         let is_hidden = self.context.tree.is_hidden(tables, &entry, &path)?;
-        // Only the node that runs an application has the *grant* to write its directory. That counts for each name of
-        // the file.
+        // Only the node that runs an application may write its directory. A file with hard links (`extra_names`) has
+        // several paths, and each has to be writable.
         let paths =
             if entry.extra_names == 0 { vec![path] } else { tables.entries().paths(&entry)? };
         let is_granted =

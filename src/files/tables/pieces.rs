@@ -1,23 +1,29 @@
 //! Stores and reads the content of files in *pieces* of 64 KiB, and counts how often files use each.
 //!
-//! Pieces are rows of the *tree*, the replicated SQLite database of all ordinary files, or parts of *blocks*, the files
-//! beside it that hold large content. A piece never changes. Equal pieces are found by their hash and stored once, so
-//! only what has changed of a file is replicated.
+//! A file is a list of ids of pieces. A piece never changes, and equal pieces are found by their hash and stored once,
+//! so only what has changed of a file is replicated. [`Pieces`] works in one transaction of the *tree*, the replicated
+//! SQLite database of all ordinary files. The bits of an id say which of four kinds a piece is, and so where
+//! [`Pieces::read`] finds it:
 //!
-//! A *patch* is a piece that is stored as its differences from another piece, its *base*. The base may be a patch too,
-//! which makes a *chain*. The id of a piece says whether it is a patch, a part of a block, or a [`HOLE`] of zeros. That
-//! of a patch also sums up its chain, so it is made from the id of the base ([`patch_id`]).
+//! | Kind | Test | Its bytes | Its count of uses |
+//! |---|---|---|---|
+//! | Zeros | is [`HOLE`] | none | none |
+//! | A *patch*: the differences from another piece, its *base* | [`is_patch`] | table `patches` | table `pieces` |
+//! | Part of a *block*, a file of up to 4 MiB beside the tree | [`block_of`] | that file | the block's |
+//! | A plain piece | otherwise | table `piece_bytes` | table `pieces` |
 //!
-//! New pieces come in two ways:
+//! A base may be a patch too, which makes a *chain*. A piece goes through these steps:
 //!
-//! - An upload calls [`Pieces::store_uploaded`], ahead of the version of the file that will use the piece.
-//! - A small change is replicated as a description, which is cheaper than the pages that it changes, and which each
-//!   node replays. The writing node picks the ids with [`Pieces::find_or_allocate_id`], and the replay calls
-//!   [`Pieces::store_replayed`] and [`Pieces::insert_patch`].
+//! 1. It is stored with no use. An upload calls [`Pieces::store_uploaded`], ahead of the version of the file that will
+//!    use the piece. A small change is instead replicated as a description, which each node replays. For that, the
+//!    writing node picks the ids with [`Pieces::find_or_allocate_id`], and the replay calls [`Pieces::store_replayed`]
+//!    and [`Pieces::insert_patch`].
+//! 2. [`Pieces::add_uses`] counts the uses, as versions of files come and go.
+//! 3. After a while without a use, the piece *expires*: the leader deletes it.
 //!
-//! A piece without a use *expires*: [`super::expiry`] deletes it after a while. The column `expires_ns` is no deadline,
-//! but a *stamp*, a time of which only a change and the lowest digits matter. A change restarts the piece's timer. That
-//! runs for an hour after an [`upload_stamp`], and normally for two minutes at most after a `releasable_stamp`.
+//! The leader times step 3 by its own clock, so the column `expires_ns` is no deadline, despite its name. Writing a new
+//! value there restarts the timer, and the form of the value chooses its length: an hour for an [`upload_stamp`], and
+//! normally two minutes at most for a `releasable_stamp`.
 //!
 //! # Rules
 //!
@@ -58,8 +64,8 @@ impl Piece {
 }
 
 /// Returns the hash by which a piece of a small change is shared with equal ones, or `None` if the piece is smaller
-/// than a page. Adding a hash to the large index changes a page, which then has to be replicated. That costs more than
-/// sharing so small a piece can save.
+/// than a page of the tree. Adding a hash to the index of hashes changes one such page, which then has to be
+/// replicated. That costs more than sharing so small a piece can save.
 fn hash_if_worth_sharing(bytes: &[u8]) -> Option<[u8; 32]> {
     (bytes.len() >= OwnTransaction::PAGE_SIZE as usize).then(|| Sha256::digest(bytes).into())
 }
@@ -206,9 +212,12 @@ impl<'a> Pieces<'a> {
         Ok(is_patch(id) && self.transaction.run(take, [id, base])? > 0)
     }
 
-    /// Moves a piece from `base` onto `new_base`, which has the same content in another place. Returns `new_base` if
-    /// `id` is `base` itself. If `id` is a chain of patches on `base`, it stores a copy of that chain on `new_base`,
-    /// and returns the copy's id. Otherwise it returns `None`.
+    /// Returns a piece with the content of `id` that rests on `new_base` in place of `base`. The two bases have the
+    /// same content, as when `base` has been copied into a block.
+    ///
+    /// - If `id` is `base` itself, the result is `new_base`.
+    /// - If `id` is a chain of patches on `base`, this stores a copy of the chain on `new_base`, and returns its top.
+    /// - Otherwise the result is `None`.
     pub fn move_onto(
         &self,
         id: PieceId,
@@ -221,6 +230,7 @@ impl<'a> Pieces<'a> {
         }
         let mut top = new_base;
         for patch in &patches {
+            // The id of a patch also sums up the chain below it, so it is made from the id of its base.
             let copy = patch_id(self.transaction.next_number()?, top, patch.changed_len());
             self.insert_patch(copy, top, patch)?;
             top = copy;

@@ -1,19 +1,25 @@
 //! Finds out whether one container of a Compose project works, for the project's health check.
 //!
-//! A container that does not run is `Down`. How a running one is judged depends on whether the project is *observed*:
-//! whether `litefs-py app add` has taken it over while it ran, and has noted its ports and health ([`Observed`]).
+//! A [`Project`] is a Compose project that runs on this machine. [`Project::container_condition`] gives one of its
+//! containers a [`Condition`]: `Up`, `Unknown` (no result yet), `Degraded` (it serves clients, but has a fault), `Down`
+//! (it serves none) or `Stopped` (on purpose).
 //!
-//! | A running container | Observed project | Any other project |
-//! |---|---|---|
-//! | listens on none of its observed ports | `Down` | |
-//! | accepts no connection on its published ports during a start | | `Down` |
-//! | fails Docker's health check | `Degraded` (only reported) | `Down` |
-//! | was just restarted by Docker | `Degraded` | |
+//! A project is *observed* if `litefs-py app add` has taken it over while it ran. [`Observed`] then has the `ports` on
+//! which each service listened at that time, and the services that were `unhealthy` already. The cases are, in order:
 //!
-//! If the user has given a health check (`has_custom_probe`), that decides whether the project is down, in place of
-//! these tests. The project's [`Stage`](crate::health::Stage) says what is still awaited:
+//! 1. The user has stopped or paused a container of an observed project: `Stopped`.
+//! 2. The container does not run, or a port to which clients are forwarded is closed: `Down`.
+//! 3. The project is observed ([`observed_condition`]). The container is `Down` if it had ports and listens on no port
+//!    at all, and `Degraded` if it only lacks some. With all its ports ([`serving_condition`]), it is `Degraded` if
+//!    Docker's health check fails, or if Docker has just restarted it.
+//! 4. The project is not observed ([`unobserved_condition`]). The container is `Down` if Docker's health check fails,
+//!    or if it has not finished starting.
 //!
-//! | Stage | Open ports (`awaits_readiness`) | A first result of Docker's check (`awaits_container_checks`) |
+//! The [`ConditionQuery`] changes cases 3 and 4. With `has_custom_probe`, the user has given a health check, which
+//! decides elsewhere whether the project is down, so these cases never say `Down`. Its `stage` says how far the
+//! project's start has come, and so what a container still has to show:
+//!
+//! | Stage | An accepting port (`awaits_readiness`) | A result of Docker's check (`awaits_container_checks`) |
 //! |---|---|---|
 //! | `Starting`, `Returning` (after a stop) | yes | no |
 //! | `Trial` (the first start of a new release) | yes | yes |
@@ -43,7 +49,8 @@ const STOP_AGE_MAX_MS: u64 = 300_000;
 pub(super) type PortsByService = BTreeMap<String, BTreeSet<Port>>;
 
 impl Project {
-    /// Whether one container works. `observed` is `None` unless the project is observed.
+    /// Whether one container works. `listening` has the ports that are open inside the containers now. `observed` is
+    /// `None` unless the project is observed.
     pub(super) async fn container_condition(
         &self,
         container: &Container,
@@ -74,8 +81,9 @@ impl Project {
         }
     }
 
-    /// Whether a container has exited because somebody has stopped it, as a backup does. One with the restart policy
-    /// "always" stays exited only after a stop, so Docker's events need not be searched for it.
+    /// Whether a container has exited because somebody has stopped it, as a backup script does. Docker restarts a
+    /// crashed container that has the restart policy "always". So if such a container stays exited, it was stopped. For
+    /// any other container, this searches Docker's events for a stop.
     async fn was_stopped(&self, container: &Container) -> bool {
         let filters = json!({"container": [container.id], "event": ["stop"]});
         let now_ms = unix_ms();
@@ -87,9 +95,9 @@ impl Project {
                     .await)
     }
 
-    /// If the project runs on every machine, returns a port of this service to which clients are forwarded, but on which
-    /// it is not `listening`. Docker's proxy would accept a connection to that port all the same, so the client would
-    /// not be sent to another machine.
+    /// Returns a port of this service to which clients are forwarded, but on which it is not `listening`. Docker's
+    /// proxy would accept a connection to that port all the same, so the client would not be sent to another machine.
+    /// `client_ports` lists the forwarded ports only for a project that runs on every machine.
     fn closed_client_port(&self, service: &str, listening: &PortsByService) -> Option<u16> {
         let is_open = |number: &u16| {
             listening.get(service).into_iter().flatten().any(|port| port.number == *number)
@@ -164,7 +172,9 @@ async fn unobserved_condition(container: &Container, query: ConditionQuery) -> C
     if query.has_custom_probe { Condition::Up } else { Condition::Down(failure) }
 }
 
-/// Whether a start is under way, and the container has no accepting port or no result of its check yet.
+/// Whether a start is under way, and the container is not ready yet. A container with published ports has to accept a
+/// connection on one of them, and in the stage `Trial` also needs a result of Docker's check. A container without such
+/// ports needs that result in every start.
 async fn is_still_starting(container: &Container, query: ConditionQuery) -> bool {
     let ports = container.addresses_of_published_ports();
     if !query.stage.awaits_readiness() {

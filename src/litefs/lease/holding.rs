@@ -1,16 +1,22 @@
 //! The primary's side of the lease: renews it, and tells LiteFS to stop writing when no quorum confirms it.
 //!
-//! LiteFS is the primary while its Consul-style *session* holds the *lease*, which the daemons keep in their Raft log.
-//! Two loops renew it, of which normally only the first reaches the leader:
+//! The *daemon*, the litefs-py process on each node, runs LiteFS as a child, and [`Litefs`] is its supervisor. LiteFS
+//! elects its primary through Consul's API, which the daemon imitates: LiteFS opens a *session*, and is the primary
+//! while that session holds the *lease*. The daemons keep the lease's [`Holder`], a node and a session, in their Raft
+//! log. Two loops renew the session, and share a [`Confirmation`] (`local_lease.confirmation`):
 //!
-//! - [`keep_lease`] renews it with the Raft leader, and notes each success in a [`Confirmation`].
-//! - LiteFS renews it at this daemon's Consul stand-in, every half of [`timing::LITEFS_TTL`].
-//!   [`Litefs::renewal_reply`] answers from that [`Confirmation`].
+//! - LiteFS renews it at this daemon, every half of [`timing::LITEFS_TTL`]. [`Litefs::renewal_reply`] normally answers
+//!   from the [`Confirmation`], without asking another node.
+//! - [`keep_lease`] renews it with the Raft leader (`Litefs::renew`), and notes each success in the [`Confirmation`].
 //!
 //! LiteFS may keep writing as long as the last renewal that a quorum confirmed was requested less than
-//! [`timing::confirmed`] ago. After that it is told that its session has ended, and stops writing within milliseconds, so
-//! there are never two primaries. By its own timeouts alone it would write for seconds longer, and all of that would be
-//! lost. Electing a new Raft leader takes less time than [`timing::confirmed`], so that does not interrupt the primary.
+//! [`timing::confirmed`] ago, which is a third of the setting `litefs.ttl`. After that it is told that its session has
+//! ended, and stops writing within milliseconds, so there are never two primaries. By its own timeouts alone it would
+//! write for seconds longer, and all of that would be lost. Electing a new Raft leader takes less time than
+//! [`timing::confirmed`], so that does not interrupt the primary.
+//!
+//! A session ends in two steps. [`Litefs::mark_session_ended`] only notes the end on this node, so that LiteFS's
+//! renewals are refused. Once LiteFS has stopped writing, `end_session` releases the lease in the Raft log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 impl Litefs {
     /// Answers LiteFS's request to renew a session. `within` limits the wait for the Raft leader.
     pub(crate) async fn renewal_reply(&self, session: &str, within: Duration) -> Reply {
-        // If the cluster replicates with the daemon's built-in engine, LiteFS must not write.
+        // The cluster may turn out to replicate with the daemon's built-in engine instead. LiteFS must not write then.
         if !self.cluster_admits_litefs() {
             return self.mark_session_ended(session);
         }
@@ -48,7 +54,8 @@ impl Litefs {
             return match self.renew(session, within).await {
                 Ok(true) => Reply::Renewed,
                 Ok(false) => Reply::SessionEnded,
-                // LiteFS has lost the lease, and must stop writing at once, not only when its own timeout is over.
+                // No leader answers, and LiteFS was primary at the last poll although the log does not name this node.
+                // It has lost the lease, and must stop writing at once, not only when its own timeout is over.
                 Err(_) if self.cached_status().primary => Reply::SessionEnded,
                 Err(error) => Reply::Unavailable(error.to_string()),
             };
@@ -145,7 +152,8 @@ pub struct Confirmation {
     session: String,
     /// When the last confirmed renewal, or the lease itself, was requested.
     confirmed_at: Option<Instant>,
-    /// When the lease was requested, or else when this note was begun for its session.
+    /// When LiteFS requested the lease that [`Self::grant`] has recorded. Without such a call, it is when this note
+    /// was last reset. For [`ACQUIRE_TIMEOUT`] after it, the lease is renewed although LiteFS is not primary yet.
     pub granted_at: Instant,
     /// LiteFS was told that the session has ended, and must not be told otherwise.
     ended: bool,

@@ -161,7 +161,7 @@ struct Shared {
     sync_timer: SyncTimer,
 }
 
-/// A handle of the Raft log. Clones are the same log.
+/// A handle of the Raft log. Clones are the same log. An entry is *flushed* once it is durable on this node.
 #[derive(Clone)]
 pub struct Log {
     shared: Arc<Shared>,

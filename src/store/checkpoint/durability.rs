@@ -16,6 +16,14 @@
 //! A snapshot from another node becomes durable by step 4 alone, as a pinned file with all pages
 //! ([`Checkpoints::pin_snapshot`]).
 //!
+//! [`Checkpoints`] runs the checkpoints of one database, and its mutex `running` allows one checkpoint or one write of
+//! the metadata at a time. Its `location` has the paths of the files. Its `history` has the present metadata, and two
+//! transactions, each as a [`HistoryPoint`] with its log entry and its last frame in the WAL:
+//!
+//! - `head` is the last one that the Raft log has committed.
+//! - `visible` is the last one that readers see. It lags behind `head` until the writer has *published* that commit, by
+//!   updating the header of the wal-index.
+//!
 //! # Rules
 //!
 //! - **No pragma weakens durability.** With `synchronous=OFF`, an application checkpoints without syncs, and a power
@@ -48,12 +56,14 @@ struct Target {
 }
 
 impl Checkpoints {
-    /// Makes the transactions of all entries up to `up_to` durable in this database, and often later ones too. A pinned
-    /// file may have at most `pinned_bytes_max` bytes. The caller has synced the committed mark of the Raft log.
+    /// Makes the transactions of all Raft log entries up to `up_to` durable in this database, and often later ones too.
+    /// A pinned file may have at most `pinned_bytes_max` bytes. The caller has synced the Raft log's *committed mark*,
+    /// its stored commit index.
     ///
     /// # Errors
-    /// `Unpublished`, `Busy`, [`StoreError::is_disk_full`]: try again later. After any other I/O error the
-    /// caller must stop the process, because nobody knows what a failed sync has written.
+    /// Try again later after `Unpublished` (readers do not see all those transactions yet), after `Busy` (as when the
+    /// pinned file would be too large), and after [`StoreError::is_disk_full`]. After any other I/O error the caller
+    /// must stop the process, because nobody knows what a failed sync has written.
     pub fn make_durable(&self, up_to: EntryId, pinned_bytes_max: u64) -> Result<(), StoreError> {
         let running = self.running.lock();
         let Some(Target { transaction, mut metadata, needs_checkpoint }) =
@@ -77,12 +87,12 @@ impl Checkpoints {
         self.replace_metadata(metadata)
     }
 
-    /// Chooses the last committed transaction that readers see, even if that is later than `up_to`. Fails if it is earlier
-    /// than a commit up to `up_to`. Returns `None` if there is nothing to do.
+    /// Chooses `visible` as the target, even if that is later than `up_to`. Fails if it lacks a commit that has to
+    /// become durable. Returns `None` if it is durable already, and there is no pinned file to get rid of.
     fn choose_target(&self, up_to: EntryId) -> Result<Option<Target>, StoreError> {
         let state = self.history.state_after_polling_wal_index();
-        // `head` is the last commit, and `visible` the last one that its writer has published in the wal-index. No checkpoint
-        // can copy a commit before that.
+        // No checkpoint can copy a commit that is not published yet. So if `head` is such a commit, and is among the
+        // entries up to `up_to`, the caller has to wait.
         if !state.is_published() && state.head.entry.index <= up_to.index {
             return Err(self.history.unpublished_error(&state));
         }
@@ -157,9 +167,12 @@ impl Checkpoints {
         synced.map_err(io_at("syncing the directory", &directory))
     }
 
-    /// Makes the metadata file name a received snapshot as its pinned file. `snapshot` has its verified position and size.
-    /// From then on, a start installs the snapshot. Keep the returned guard until the snapshot is installed, so that nobody
-    /// else writes the metadata meanwhile.
+    /// Makes a received snapshot durable, by naming its file as the pinned file in the metadata. From then on, a start
+    /// installs the snapshot. Keep the returned guard until the snapshot is installed, so that nobody else writes the
+    /// metadata meanwhile.
+    ///
+    /// `snapshot` has the verified size and position (transaction number and checksum). `entry` is the snapshot's log
+    /// entry, and `incarnation` tells the database from earlier ones of the same name.
     pub(crate) fn pin_snapshot(
         &self,
         snapshot: &Preview,

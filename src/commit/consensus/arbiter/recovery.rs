@@ -1,18 +1,30 @@
-//! How the [`Arbiter`], the leader's keeper of the cluster-wide write locks, finds out who holds them after a failure.
+//! How the Raft leader finds out who holds the cluster-wide write locks, after an election or the failure of a node.
 //!
-//! The table of locks is only in the leader's memory, and a holder can disappear. There are four cases:
+//! Each database has one such lock. The leader's [`Arbiter`] grants it to one node at a time, and keeps the holders in
+//! a *table* ([`WriteLocks`]). The table is only in memory, so a new leader asks each node for a *report* of the locks
+//! that it holds. A holder can also disappear, while its *daemon* (the litefs-py process) restarts, or for good:
 //!
 //! | Event | Method | What happens to the locks |
 //! |---|---|---|
-//! | This node is elected | [`Arbiter::begin_term`] | All nodes *report* the locks that they hold, before any is granted. |
-//! | A node's daemon ends | [`Arbiter::handle_daemon_exit`] | They are kept for a short time, because the next daemon can continue the open transactions. That daemon reports which it needs ([`Arbiter::node_returned`]). |
-//! | The leader's own daemon ends, and this node is elected | [`Arbiter::keep_for_previous_leader`] | Those that it probably held are kept in the same way. |
+//! | This node is elected | [`Arbiter::begin_term`] | None is granted until all nodes have reported, or time is up. |
+//! | The old leader restarts | [`Arbiter::keep_for_previous_leader`] | Those that it probably held are kept for it. |
 //! | A node stays silent | [`Arbiter::handle_unreachable_node`] | They are freed at once. |
+//! | A node's daemon ends | [`Arbiter::handle_daemon_exit`] | They are kept briefly for its next daemon. |
+//! | That next daemon is up | [`Arbiter::node_returned`] | It reports which ones its open transactions still need. |
 //!
 //! A wrong guess loses no data, because the log refuses a transaction that is based on a stale state.
 //!
-//! The table also passes no lock on while a proposal for its database is undecided. So the proposals of a node that is
-//! gone are *orphaned*, and the leader abandons them ([`super::proposals`]).
+//! A lock gets no new holder while a *proposal* (a transaction on its way into the log) for its database is undecided.
+//! So the leader marks the proposals of a node that is gone as *orphaned*, and asks the log to refuse them.
+//!
+//! These fields of the [`Arbiter`], which every node has, are used here:
+//!
+//! - `leading` has the table and the undecided proposals of the term that this node leads. On a follower it is `None`.
+//!   `with_table` calls a closure with that table, and then sends the grants and recalls (an [`Action`] each) that the
+//!   closure returns. A *recall* tells a node to release a lock.
+//! - `exited_at` says when each node's daemon ended, until the node is back. Followers keep it too, for their election.
+//! - `restart_graces` says how long each node's locks wait for its next daemon.
+//! - `local_holder` knows the locks that this node holds itself, and `group` makes the calls to the other nodes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -44,7 +56,8 @@ enum ReportReason {
 }
 
 impl Arbiter {
-    /// Begins a term that this node leads. All nodes may report the locks that they hold before any is granted.
+    /// Makes the table for a term that this node leads, and asks all nodes for their reports. It is called once this
+    /// node has applied the first entry of that term, and with it all that earlier leaders have committed.
     pub(super) fn begin_term(self: &Arc<Self>, term: u64) {
         let others = self.group.others();
         let mut members: BTreeSet<NodeId> = others.iter().copied().collect();
@@ -58,7 +71,8 @@ impl Arbiter {
         let own_locks = self.local_holder.upgrade().map_or_default(|holder| holder.held(term));
         let actions = {
             let mut leading = self.leading.lock();
-            // Proposals may have reached this leader before it had a table. They keep their locks from moving on too.
+            // Proposals may have reached this leader before it had a table. They too keep a lock from getting a new
+            // holder.
             let proposals = self.take_early_proposals(term, now);
             for proposal in proposals.values() {
                 table.proposal_started(&proposal.database);
@@ -93,6 +107,7 @@ impl Arbiter {
     }
 
     /// Gives the table the locks that a node reports to hold, and recalls those that the table does not let it keep.
+    /// Each lock is named by its database and by the [`Ticket`], the id of the request for which it was granted.
     async fn handle_report(
         &self,
         term: u64,
@@ -193,7 +208,7 @@ impl Arbiter {
         });
     }
 
-    /// Tells the table by `step` that a node is gone, and gives up the node's undecided proposals.
+    /// On the leader, tells the table by `step` that a node is gone, and marks the node's proposals as orphaned.
     fn handle_departure(
         &self,
         node: NodeId,

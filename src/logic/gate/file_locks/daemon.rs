@@ -1,14 +1,23 @@
-//! The byte-range locks that the daemon takes on a database file and its wal-index (`Shm`).
+//! The byte-range locks that the *daemon*, the process that serves the FUSE mount, takes on a database for its own
+//! work.
 //!
-//! It uses SQLite's own lock bytes, so applications see it as one more connection. All its owners are
-//! `LockOwner::Daemon`. Each of its SQLite connections has a number, its *slot*, and each other job has a fixed owner:
+//! The daemon answers the applications' `fcntl` calls from [`FileLocks`], two tables in memory: `database` for the
+//! database file, and `shm` for its wal-index. It enters its own locks there too, on SQLite's own lock bytes, so
+//! applications see it as one more connection. No method here waits. The bytes are:
+//!
+//! - On the database file, PENDING, RESERVED and the range SHARED, in this order.
+//! - On the wal-index, WRITE, CKPT (the checkpoint lock), the read marks, and DMS, which each process holds shared
+//!   while it has the index open.
+//!
+//! The owner of each lock is a `LockOwner::Daemon`. Each of the daemon's SQLite connections has a number for that, its
+//! *slot*. Each other job has a fixed owner, and the methods follow in this order:
 //!
 //! | Owner | Job |
 //! |---|---|
-//! | [`APPLIER`] | Writes the transactions of other nodes into the files |
 //! | [`WAL_HOLDER`] | Keeps the wal-index open, so that no application is its first or last user |
-//! | [`ORPHAN_HOLDER`] | Keeps the write lock of an application that has gone before its transaction was decided |
-//! | [`TAIL_KEEPER`] | Keeps checkpoints away from commits that are in the WAL, but not yet in the Raft log |
+//! | [`APPLIER`] | Writes the transactions of other nodes into the files |
+//! | [`ORPHAN_HOLDER`] | Keeps the write lock of an *orphan*, a transaction whose application has let go of it early |
+//! | [`TAIL_KEEPER`] | Keeps checkpoints away from the *tail*, the commits in the WAL that the Raft log lacks so far |
 //! | [`CONVERTER`] | Switches a new database to WAL mode |
 //!
 //! A [`ByteRange`] includes its `end`.
@@ -39,8 +48,9 @@ impl FileLocks {
         self.table_mut(file).try_lock(lock.owner, lock.pid, lock.range, lock.kind).is_ok()
     }
 
-    /// Releases a lock of the connection `slot`. If it was taken while an application had the database to itself, it is not
-    /// in the tables, but in `daemon_read_locks` ([`super::exclusive`]).
+    /// Releases a lock of the connection `slot`. The lock is normally in the tables. But while an application has the
+    /// database to itself (`locking_mode=EXCLUSIVE`), the daemon's read locks would conflict there, and are kept in
+    /// `daemon_read_locks`. So this removes the lock from both places.
     pub(in crate::gate) fn unlock_for_daemon(
         &mut self,
         slot: u64,
@@ -64,8 +74,8 @@ impl FileLocks {
         self.lock_for_job(APPLIER, LockFile::Shm, byte(locks::WRITE))
     }
 
-    /// Takes the locks for applying it with a rollback journal, and returns whether it has them all. PENDING keeps new
-    /// readers out until the current ones have gone, and stays locked if this call fails.
+    /// Takes the locks for applying another node's transaction with a rollback journal, and returns whether it has them
+    /// all. PENDING keeps new readers out until the current ones have gone, and stays locked if this call fails.
     pub(in crate::gate) fn lock_database_to_apply(&mut self) -> bool {
         let mut lock = |range| self.lock_for_job(APPLIER, LockFile::Database, range);
         lock(byte(locks::PENDING)) && lock(byte(locks::RESERVED)) && lock(SHARED)
@@ -103,9 +113,12 @@ impl FileLocks {
         self.database.unlock(APPLIER, ALL);
     }
 
-    /// Takes over the write lock that an application has just released, while its transaction is still undecided or has
-    /// to be cleaned up. With a rollback journal this includes PENDING, the byte before RESERVED, so that no reader
-    /// comes in until the writer's changed pages are committed, or the daemon serves the old ones in their place.
+    /// Takes over the write lock that an application has just released, while the Raft log has not decided its
+    /// transaction yet, or the transaction has to be cleaned up. `file` says where that lock is: WRITE of the wal-index
+    /// in WAL mode, or RESERVED of the database file with a rollback journal.
+    ///
+    /// With a rollback journal, the writer has changed pages of the database file already. So this takes PENDING too,
+    /// which keeps readers out until those pages are committed, or the daemon serves the old ones in their place.
     pub(in crate::gate) fn take_over_write_lock(&mut self, file: LockFile) {
         let end = write_byte(file);
         let start = if file == LockFile::Database { locks::PENDING } else { end };

@@ -1,14 +1,22 @@
 //! Makes sure that an application's directory passes cleanly from one instance of the application to the next.
 //!
-//! An instance runs under a *grant* from the Raft leader, whose number, the *epoch*, is the index of its log entry. When
-//! the grant changes hands, the nodes take three steps:
+//! An *instance* is one run of the application on one machine. The *guard*, the process that supervises it there, keeps
+//! sending a [`Report`] of its state to this node, which passes it on to the Raft leader. The leader answers with a
+//! [`Grant`] if the instance may run. A grant's number, the *epoch*, is the index of its log entry. When the grant
+//! changes hands, the nodes take three steps, each while they handle a report:
 //!
-//! 1. [`Guards::replicate_last_writes`]: the old node commits what its instance wrote last.
-//! 2. [`Guards::fence`]: the new node revokes the write access of all file handles that are open in the directory.
-//! 3. [`Guards::shared_preparation`]: the new node catches up with the log, and frees the old instance's file locks.
+//! 1. [`Guards::replicate_last_writes`]: before the old node tells the leader that its instance has stopped, it commits
+//!    what that instance wrote last.
+//! 2. [`Guards::fence`]: before the leader gives the new node the grant, it demands a *fence*. The node revokes the
+//!    write access of all file handles that are open in the directory, and repeats the report with its confirmation.
+//! 3. [`Guards::shared_preparation`]: before the new instance starts, its node catches up with the log, and frees the
+//!    old instance's file locks.
 //!
-//! Each step is caused by a report of the *guard*, the process that supervises the application on this machine.
-//! If no instance follows, [`Guards::refuse_late_writes`] takes their place.
+//! If no instance follows, [`Guards::refuse_late_writes`] shuts the old one out instead.
+//!
+//! [`Guards`] is this node's state for all its guards. Its `coordinator` has the applications as this node has applied
+//! them from the log. A directory has SQLite databases and ordinary files, which are replicated separately, so the
+//! steps act on both `context.databases` and `files.epochs`. `preparations` keeps the last step 3 of each application.
 
 use std::sync::Arc;
 
@@ -46,14 +54,19 @@ impl Guards {
         });
         let published = task.await.map_err(|error| unavailable(&error))?;
         published.map_err(|error| unavailable(&error))?;
-        // Then wait for the changes that have returned early because of write-behind.
+        // With the option write-behind, the instance's changes have returned before a quorum had them. Wait for those
+        // too.
         self.write_behind.settle_epoch(grant.epoch).await
     }
 
-    /// Fences the handles in the application's directory, so that no earlier instance overwrites what a later one
-    /// writes. `index` is the log entry that last changed the application, as the leader saw it. Returns `None` if the
-    /// application has changed again since. The leader then demands another fence. `report_lock` keeps the guard's next
-    /// report waiting.
+    /// Fences the handles in the directory of the application `name`, so that no earlier instance overwrites what a
+    /// later one writes. Returns the confirmation for the leader.
+    ///
+    /// The leader demands the fence for one state of the application, which it names by the `index` of the log entry
+    /// that last changed the application. So this first waits until this node has applied that entry. It returns `None`
+    /// if the application has changed again since, and the leader then demands another fence.
+    ///
+    /// The caller holds `report_lock`, which keeps the guard's next report waiting.
     pub(super) async fn fence(
         &self,
         name: &str,
@@ -117,11 +130,12 @@ impl Guards {
         preparation
     }
 
-    /// Makes sure that no earlier instance changes the files of a stopped application. A read-only node cannot commit the
-    /// transaction for that, and does nothing.
+    /// Makes sure that no earlier instance changes the ordinary files of a stopped application.
     ///
-    /// It takes the same step as the start of an epoch. `begin_epoch` frees the directory's locks in a transaction,
-    /// after which the Raft log refuses each change of files that was built before, and may still be on its way.
+    /// A change of such an instance may still be on its way to the Raft log. `begin_epoch` commits a transaction that
+    /// frees the directory's locks, and the log then refuses each change of files that was built before that
+    /// transaction. So this calls it although no epoch begins. A read-only node cannot commit the transaction, and does
+    /// nothing.
     pub async fn refuse_late_writes(&self, directory: &str) -> Result<()> {
         if self.context.databases.shared().is_read_only() {
             return Ok(());
