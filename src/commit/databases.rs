@@ -1,10 +1,19 @@
-//! [`AllDatabases`], the entry point of the write path for the FUSE mount, for Raft and for the node's services.
+//! [`AllDatabases`], the one object through which the FUSE mount, Raft and the node's services reach the replicated
+//! SQLite databases of this node.
 //!
-//! It takes the databases through the node's start: it resumes those of the previous daemon, and closes those that do
-//! not match the log. For most other jobs it hands out a short-lived view, which has the logic.
+//! It has little logic of its own. The file has three parts:
 //!
-//! A *verdict* is the Raft log's decision to accept or refuse a proposal. With write-behind, a commit returns to its
-//! application before its verdict, and is *pending* until then. The frames of such commits are the WAL's *tail*.
+//! 1. The steps of the node's start, from `new` to `end_catching_up`. They take over the databases that applications
+//!    had open under the previous daemon, and close the databases whose files do not match the Raft log.
+//! 2. One-line methods that forward a call, or hand out a short-lived view for one job, such as [`Visibility`].
+//! 3. The traits through which the mount lists, creates and deletes databases, and the API imports an uploaded one.
+//!
+//! Nearly all state is in the [`Catalog`], which maps names to databases, and in [`Shared`], which has what all
+//! databases need: the Raft `group`, the `proposer` of transactions, and the last `applied` entry of the log. The
+//! [`Store`] keeps the files on the disk.
+//!
+//! A *verdict* is the Raft log's decision to accept or refuse a transaction. A commit that is in the WAL before its
+//! verdict is *pending*, as with write-behind, where COMMIT returns at once. The pending commits are the WAL's *tail*.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -98,16 +107,17 @@ impl AllDatabases {
     /// # Errors
     /// The previous daemon's record of a database cannot be used.
     pub fn resume(&self) -> Result<(), StoreError> {
-        // Write-behind sends the pending commits of all databases of an application together. So they are collected by
-        // epoch, the number that identifies one run of an application.
+        // Write-behind sends the pending commits of all databases of an application together. So the tails are
+        // collected by epoch, the number that identifies one run of an application, and handed over at the end.
         let mut tails = BTreeMap::<u64, Vec<_>>::new();
         for database in self.all() {
             // First the open handles and the locks of the database's applications.
             if let Some(inherited) = database.store().restart_state().take_inherited() {
                 resume_handles_and_locks(&database, &inherited)?;
             }
-            // Then its tail. That may be a *group commit*, in which several waiting writers share one log entry. It concerns
-            // one database only, and continues by itself.
+            // Then its tail, which has one of two origins. In a *group commit*, several waiting writers of this one
+            // database share a log entry, and `resume_group` continues that by itself. A tail from write-behind is
+            // returned by `take_over_tail`.
             database.resume_group();
             if let Some((epoch, tail)) = database.take_over_tail()? {
                 tails.entry(epoch).or_default().push(tail);
@@ -117,9 +127,9 @@ impl AllDatabases {
         Ok(())
     }
 
-    /// Like [`Self::resume`], when the mount has ended together with the previous daemon. The store has then kept that
-    /// daemon's state only for databases with pending commits, which still have to be sent. Their recorded handles
-    /// belong to the old mount, and are closed here.
+    /// Like [`Self::resume`], when the mount has ended together with the previous daemon. No application has a file
+    /// open then, but pending commits still have to be sent. So the store has kept the previous daemon's state only for
+    /// the databases that have a tail. That state also lists file handles of the old mount, which are closed here.
     ///
     /// # Errors
     /// As for [`Self::resume`].
@@ -163,16 +173,16 @@ impl AllDatabases {
         self.lost_databases().serve_or_set_aside()
     }
 
-    /// The databases that this node has to fetch.
+    /// The lost databases, which this node has to fetch from another one.
     pub fn lost(&self) -> Vec<Arc<Database>> {
         self.lost_databases().list()
     }
 
-    /// Closes the databases whose files are *of another history* than `log`, the state of this node's own log: they have
-    /// transactions that the log does not have. Returns their names. It blocks the thread.
+    /// Closes the databases whose files are *of another history*: they have transactions that this node's Raft log does
+    /// not have. `log` is the state that the log has led to. Returns their names. It blocks the thread.
     ///
-    /// That can happen because a snapshot brings files that are ahead of the log. If the cluster is then restored from
-    /// older copies, it continues the log with other transactions.
+    /// For example, a snapshot as of transaction 10 brings a file that has 11 already, because the sender went on
+    /// writing. If the cluster is then restored from older copies, its log continues with a different transaction 11.
     pub fn close_databases_of_other_history(&self, log: &State) -> Vec<DatabaseName> {
         // A comparison is valid only once the databases have got all entries of `log`. Until then, the last result
         // stands.

@@ -1,11 +1,18 @@
-//! Answers the calls that other nodes make to this node's write path. [`super::consensus::rpc`] defines them.
+//! Answers the calls that other nodes make to this one in order to write databases and files.
 //!
-//! The node's network layer passes each request to [`Service::call`], which decodes it and hands it on:
+//! The node's network layer passes each request to [`Service::call`], which decodes it by its tag
+//! ([`super::consensus::rpc`] defines the calls). They serve four purposes:
 //!
-//! - Proposals and requests for a cluster-wide write lock go to the *arbiter*, the Raft leader's table of those locks.
-//! - The leader's recalls of locks, and questions about local programs and commit times, go to the databases.
-//! - A *staged* file, a transaction that is too large for a log entry, is fetched from the node that will propose it.
-//! - An *announcement* names files that another node is about to change, so that readers here can wait for the change.
+//! 1. **Write locks.** A node needs a cluster-wide lock before it writes a database. The Raft leader's table of those
+//!    locks is the *arbiter*. A node asks it with `LockCall` and `UnlockCall`, and a *ticket* numbers the request. The
+//!    leader asks a holder with `RecallCall` and `HeldCall`. `WaitedForCall` tells a new leader of a lock that was
+//!    taken.
+//! 2. **Commits.** `ProposeCall` asks the leader to append a command to the log. A transaction that is too large for an
+//!    entry is *staged*: it is a separate file, which `StageCall` makes this node fetch from the caller.
+//! 3. **Announcements.** Before another node answers a program that has changed ordinary files, it names those files
+//!    in `AnnounceCall` or `AnnounceRecordsCall`. Readers here then wait for the change instead of seeing the old
+//!    state.
+//! 4. **Questions** about one database: `WriterCall`, `UsageCall` and `CommitTimeCall`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,7 +45,7 @@ const FETCH_WAIT: Duration = LOCK_CALL_TIME;
 pub type StagedFetches =
     Arc<Mutex<HashMap<[u8; 32], watch::Receiver<Option<Result<(), GroupError>>>>>>;
 
-/// The handler for the write path's calls.
+/// The handler for those calls.
 pub struct Service {
     /// The Raft cluster.
     pub group: SharedGroup,
@@ -92,9 +99,9 @@ impl Service {
                 WriterCall::write_answer(&Writer { node, program: self.local_writer(&database) })
             }
             WaitedForCall::TAG => {
-                // The caller was waiting for this lock when the previous leader stopped answering, so somebody held it. That
-                // may have been the previous leader itself, which cannot report its locks now. So the arbiter keeps the lock
-                // for that node.
+                // The caller was waiting for this lock when the previous leader stopped answering, so some node held
+                // it. Other holders report their locks to the new leader, but the previous leader cannot. In case it
+                // was the holder, the arbiter keeps the lock for it.
                 let (term, database, previous_leader) = WaitedForCall::read_request(request)?;
                 let is_recorded =
                     self.arbiter.keep_for_previous_leader(term, &database, previous_leader);
@@ -113,12 +120,14 @@ impl Service {
                 UsageCall::write_answer(&usage.await?)
             }
             AnnounceCall::TAG => {
+                // The change is the transaction `txid` of the *tree*, the database that stores all ordinary files.
                 let (txid, keys) = AnnounceCall::read_request(request)?;
                 self.receive_announcement(TreeChange::Transaction(txid), keys).await;
                 AnnounceCall::write_answer(&())
             }
             AnnounceRecordsCall::TAG => {
-                // The same, for changes of files that are logged as small records instead of a transaction.
+                // The node that runs an application logs changes in its directory as small numbered *records*, instead
+                // of transactions of the tree.
                 let (directory, number, keys) = AnnounceRecordsCall::read_request(request)?;
                 self.receive_announcement(
                     TreeChange::Records { node: from, directory, number },
@@ -155,8 +164,9 @@ impl Service {
         if let Some(expiry) = announcements.kernel_cache_expiry(&keys) {
             tokio::time::sleep_until(expiry.into()).await;
         }
-        // While an application runs on this node, the node is the *sole writer* of its directory, and the kernel caches all
-        // names there, whatever their keys. If the application has just stopped running here, those have to expire too.
+        // While an application runs on this node, no other node can write its directory (this one is the *sole
+        // writer*). So the kernel may cache all names there, and the wait above does not cover them. If the application
+        // has just stopped running here, wait until those names have expired too.
         if let Some(time_left) = databases.shared().sole_writer_cache_time_left() {
             tokio::time::sleep(time_left).await;
         }

@@ -1,17 +1,27 @@
 //! On the leader: brings Raft's membership into line with the *registry*, the list of intended members in the
 //! replicated state.
 //!
-//! [`MembershipManager::reconcile`] runs after each operator's request, and once a second. It makes one change after
-//! the other, of the first kind that is possible:
+//! An operator's request, such as to remove n3, only changes n3's [`IntendedRole`] in the registry. Each node has a
+//! [`MembershipManager`], and the leader's runs [`MembershipManager::reconcile`] after each request, and once a second.
+//! That makes one change in Raft after the other, of the first kind that is possible:
 //!
-//! 1. A change that never has to wait, such as adding a learner or changing an address. [`steps::next_immediate_step`] computes it.
-//! 2. A change of the voters. There may be several *choices*, that is, sets of voters that could come next. A choice
-//!    has to wait until its new voters have caught up, a quorum of it is reachable, and that quorum has all *blocks*,
-//!    the content of the large files, which is replicated outside the log (see the `blocks` module).
+//! 1. A change that never has to wait, such as adding a learner or changing an address
+//!    ([`steps::next_immediate_step`]).
+//! 2. A change of the voters, see below.
 //! 3. Giving or taking the vote of the *witness*, the third voter without data in a cluster of two nodes.
 //!
-//! The leader notes for each member why its change has to wait, and the other nodes fetch those reasons for
-//! `litefs-py status`.
+//! If several members are to gain or lose their vote, several sets of voters could come next. Each is a *choice*.
+//! [`MembershipManager::change_voters`] narrows them down:
+//!
+//! 1. `members_ready_to_change` leaves out the future voters that are unreachable or have not caught up.
+//! 2. `choices_with_quorum` forms the choices, and keeps those of which the leader reaches a majority over the `mesh`,
+//!    the connections between the nodes.
+//! 3. `first_choice_with_blocks` picks one whose quorum has all *blocks*, the content of the large files. Blocks are
+//!    replicated outside the log, so otherwise all voters that have a block could leave the cluster.
+//! 4. `try_choice` makes the change, or first hands the leadership over if this node would lose its vote.
+//!
+//! For each member whose change has to wait, the leader notes the reason in `wait_reasons`. The other nodes copy those
+//! for `litefs-py status` ([`MembershipManager::fetch_wait_reasons`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -74,6 +84,7 @@ impl MembershipManager {
     }
 
     async fn wait_for_member_list(&self) {
+        // The call is made only for its wait, so the list that it returns is dropped.
         drop(self.current_members().await);
     }
 
@@ -115,7 +126,7 @@ impl MembershipManager {
         Ok(if self.adjust_witness().await { Round::Changed } else { Round::Unchanged })
     }
 
-    /// Carries out one change of any kind but the witness's in Raft.
+    /// Carries out one change of Raft's membership. The witness's vote is changed elsewhere, by `adjust_witness`.
     async fn take_step(&self, step: Step) -> Result<(), MemberRefusal> {
         tracing::info!(?step, "changing the members");
         match step {
@@ -161,7 +172,8 @@ impl MembershipManager {
                 Attempt::Waits(why) => note_reason(reasons, &present.voters, &voters, &why),
             }
         }
-        // No change is made now, so writers need not send blocks to any other set of voters.
+        // `try_choice` may have told writers to send their blocks to a future set of voters too. No change is made now,
+        // so they can stop.
         self.withdraw_announced_voters(&present.voters).await;
         Ok(Round::Unchanged)
     }
@@ -184,7 +196,8 @@ impl MembershipManager {
         for id in &former_voters {
             self.make_removal_final(*id).await?;
         }
-        // Raft keeps either all former voters as learners, or none. If a removed one is kept, a later step removes it.
+        // `keep` makes all former voters learners, and otherwise Raft removes all of them. So they are kept unless each
+        // one is to be removed. A removed member that stays a learner for now goes in a later step (`RemoveLearner`).
         let is_removed = |id: &NodeId| {
             self.raft.state().registry().intended_role(*id) == Some(IntendedRole::Removed)
         };
@@ -252,6 +265,7 @@ impl MembershipManager {
     /// The change of this member that was accepted and is not done yet.
     pub fn waiting_change(&self, id: NodeId) -> Option<WaitingChange> {
         let state = self.raft.state();
+        // The `roster` is this node's view of Raft's present members.
         let votes = self.roster.current().voters.contains(&id);
         let change = steps::change_of(state.registry().nodes().get(&id)?, votes)?;
         let why = self.wait_reasons.lock().get(&id).cloned();

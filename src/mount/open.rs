@@ -1,10 +1,13 @@
 //! Answers OPEN, CREATE, FLUSH and RELEASE for the files of a database, and for the generated text files.
 //!
-//! [`SharedState::answer`] calls these handlers. They assign file handles and report them to the *write path* (crate
-//! `commit`), which stores and replicates the databases, and whose interface to one of them is `database.storage`. A
-//! [`Part`] is one of a database's files: the main file, `-journal`, `-wal`, `-shm`, or the generated `-pos`. A `slot`
-//! is the number of a database, and a later database of the same name gets another one. An [`Inode::Special`] is one of
-//! the generated files `.primary` and `.lag`.
+//! [`SharedState`] is the state of the FUSE file system, and [`SharedState::answer`] calls these handlers. They assign
+//! file handles and report them to the *write path* (crate `commit`), which stores and replicates the databases.
+//!
+//! An [`Inode`] here is the root directory, a `Special` file (the generated `.primary` and `.lag`), or a [`Part`] of a
+//! database: its main file, `-journal`, `-wal`, `-shm`, or the generated `-pos`. A part that is not generated also has
+//! a [`FileKind`], the write path's name for it. The inode names its database by a number, the `slot`, and a later
+//! database of the same name gets another one. `self.inodes` maps a slot to the [`KnownDatabase`], whose `storage` is
+//! the write path's interface to that database.
 //!
 //! CREATE gets here only for the files beside a database. A main file begins as an ordinary file, which the module
 //! `directories` creates. The `-shm` file needs special care, and is opened in [`super::open_shm`].
@@ -146,8 +149,9 @@ impl SharedState {
             Err(error) => return reply.error(error),
         };
         let ttl = ZERO_TTL;
-        // A `-shm` gets this far only with FUSE passthrough, for which the kernel is given a backing file. Like a lookup,
-        // a successful answer gives the kernel a reference to the inode, which has to be counted.
+        // A `-shm` gets this far only with FUSE passthrough, in which the kernel reads and writes a backing file
+        // itself. In both branches, a successful answer gives the kernel a reference to the inode, as a lookup does.
+        // `add_reference` counts that.
         if part == Part::Shm {
             match self.open_backed_shm(&database, write, |file| reply.open_backing(file)) {
                 Ok((handle, backing)) => {
@@ -199,9 +203,9 @@ impl SharedState {
             return Err(Errno::EPERM);
         }
         if part == Part::Shm && !self.passthrough() {
-            // Without passthrough, the daemon shares the file's pages by opening it through its own mount first. That
-            // needs the directory's lock, which the kernel holds during a CREATE. After ESTALE the kernel retries, finds
-            // the name, and sends OPEN.
+            // Without passthrough, the daemon has to open the `-shm` through its own mount first, so that it shares the
+            // file's pages with the applications. That open needs the directory's lock, which the kernel holds during a
+            // CREATE. So the answer is ESTALE, after which the kernel retries, finds the name, and sends OPEN.
             return Err(Errno::ESTALE);
         }
         // `O_EXCL` is ignored for a request that the kernel resends after a restart, because the previous daemon may

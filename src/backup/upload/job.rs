@@ -1,11 +1,18 @@
-//! The slow parts of the backup, which the leader runs concurrently on threads of their own.
+//! The slow parts of the backup, which the Raft leader runs concurrently on threads of their own.
 //!
 //! The *target*, a bucket or a directory, stores each database in *lines*. A line is a directory with one full copy,
-//! and LTX files with the later changes. It also has restore points, called *moments*. The daily, weekly, monthly and
-//! named moments are copied so that they outlive the lines, and are then called *kept states*.
+//! and LTX files with the pages that have changed since. The *catalog* is the index of the whole backup.
 //!
-//! The [session](super::session) creates a [`Job`], a thread calls [`Job::run`], and the job goes back to the session
-//! with its results in its fields. Only the session enters those into the *catalog*, the index of the backup.
+//! The leader's loop for one target, the [session](super::session), creates a [`Job`], and a thread calls [`Job::run`].
+//! The job then goes back to the session with its results in its fields, and only the session enters those into the
+//! catalog. The main job is the [`Upload`] of one database. The others remove or copy old data.
+//!
+//! An upload needs a [`LineWriter`], which tracks the pages that have changed since the line's last file.
+//! [`Upload::run`] has three cases:
+//!
+//! 1. This leader has a writer from its last upload, and adds the changes to that line. This is the usual case.
+//! 2. The leader is new. It tries to make a writer for the line that the last leader has left, and then extends that.
+//! 3. Neither is possible, so it begins a new line.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -22,8 +29,11 @@ use litefs_py_base::DatabaseName;
 use litefs_py_blocks::BlockId;
 use litefs_py_logic::cluster::BackupClaim;
 
-/// One piece of work for one thread. A `claim` is the token of the job's leader. Blocks (the pieces of large files) and
-/// the files of kept states are removed only if the catalog still has that token, because a later leader may need them.
+/// One piece of work for one thread.
+///
+/// A `claim` is the token that the job's leader has written into the catalog. Some removals take place only if the
+/// catalog still has that token, because a later leader may need the data: those of *blocks*, which hold the content of
+/// large files, and those of `SweepKeptFiles`.
 pub enum Job {
     Upload(Box<Upload>),
     /// Removes the lines that began before a time, including those that never came into the catalog. The blocks of large
@@ -33,11 +43,12 @@ pub enum Job {
         before_ms: i64,
         claim: BackupClaim,
     },
-    /// Removes the moments from before a time.
+    /// Removes the restore points, called *moments*, from before a time.
     RemoveMoments {
         horizon_ms: i64,
     },
-    /// Writes and merges the files of the kept states.
+    /// Writes and merges the files of the *kept states*. Those are the daily, weekly, monthly and named restore points,
+    /// which are copied so that they outlive the lines.
     CopyKeptStates(Box<Copying>),
     /// Removes the files that `CopyKeptStates` has dropped from the catalog.
     SweepKeptFiles {
@@ -50,8 +61,8 @@ pub struct Upload {
     pub database: DatabaseName,
     /// The state that the target has to reach at least.
     pub wanted: DatabaseVersion,
-    /// The state for extending the database's open line, if this leader has that. After the job, it is the writer of
-    /// the line that has received the upload.
+    /// The writer of the database's current line, if this leader has one. After the job, it is the writer of the line
+    /// that has received the upload.
     pub writer: Option<LineWriter>,
     /// The database's newest line in the catalog, if a new line may reuse its full copy.
     pub previous_line: Option<LineInfo>,
@@ -102,15 +113,16 @@ impl Job {
 impl Upload {
     /// Continues the database's line if that is possible, and otherwise begins a new one.
     fn run(&mut self, context: &UploadContext) -> Result<(), BackupError> {
-        // A new leader's first file in an inherited line, the *bridge*, can be sent only once: after a failure it may
-        // still arrive, and a second one would overlap it. So that line is given up.
+        // Uploads of a lost leader may still arrive in its line. So the next leader's first file there is a *bridge*,
+        // which a restore takes in place of those. If the upload of a bridge has failed, it may still arrive too, and a
+        // second bridge would overlap it. Such a line is given up.
         if self.writer.as_ref().is_some_and(LineWriter::has_unconfirmed_bridge) {
             self.writer = None;
         }
         let mut pause = self.pause.take();
         if self.writer.is_none() {
-            // Without a writer, the job makes requests to the target before it reads the database. Commits must not
-            // wait for those.
+            // Without a writer, the job makes slow requests to the target before it reads the database. The cluster's
+            // commits must not wait for those, so the pause ends here.
             pause = None;
         }
         self.resume_inherited_line(context)?;

@@ -1,13 +1,18 @@
 //! Answers the FUSE calls that change an open ordinary file: write, truncate and fallocate.
 //!
-//! They change only the file's *draft*, the opened version plus this node's writes. No quorum has the change until the
-//! draft is *published* (committed as the next version), usually by `close` or `fsync`.
+//! [`FileContent`] serves the open files of this node. An `instance` identifies one of them, an [`OpenFile`] that all
+//! its handles share, and `thread` is the id of the program's thread that makes the call. The `tree` is the replicated
+//! database that stores all ordinary files.
 //!
-//! Each call passes a closure to [`FileContent::edit`], which checks that the program may write, and slows it down if
-//! it outruns the upload. An edit may need old content from a *block*, a 4 MiB part of a large file that this node may
-//! lack. The block is then fetched, and the closure runs again.
+//! The calls change only the file's *draft*, the opened version plus this node's writes. No quorum has the change until
+//! the draft is *published* (committed as the next version), usually by `close` or `fsync`.
 //!
-//! A `thread` argument is the id of the program's thread that makes the call.
+//! Each call describes its change as a closure, and passes it to [`FileContent::edit`], which takes these steps:
+//!
+//! 1. It takes the file's `writer` lock, and waits if the program writes faster than the draft is uploaded.
+//! 2. [`FileContent::try_edit`] checks that the program may still write the file, and runs the closure.
+//! 3. The closure may need old content from a *block*, a 4 MiB part of a large file that this node may lack. The block
+//!    is then fetched, and step 2 is repeated.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -88,7 +93,8 @@ impl FileContent {
                 let replaced_draft = None;
                 self.context.notifier.changed_beneath_kernel(open, draft, replaced_draft);
             }
-            // While `split_append` is set, the draft is not published, so that both halves are committed together.
+            // If a second half may follow, `split_append` delays publishing, so that both halves are committed
+            // together.
             draft.split_append = may_be_split(offset, bytes.len())
                 .then(|| SplitAppend { thread, at: Instant::now() });
             Ok(())
@@ -103,7 +109,7 @@ impl FileContent {
     /// safe even if the machine is lost between the two calls.
     async fn publish_before_sync(&self, open: &Arc<OpenFile>, thread: u32) {
         let is_sync_expected = open.appends.lock().note_append();
-        // Not in the middle of a write(2), and not if an earlier attempt to publish has failed ("overdue").
+        // Do not publish in the middle of a write(2), or if an earlier attempt has failed and left the draft "overdue".
         let is_ready =
             |draft: &Draft| draft.split_append.is_none() && !draft.state.stage.is_overdue();
         if is_sync_expected && is_ready(&open.draft.lock()) {
@@ -125,11 +131,13 @@ impl FileContent {
         let opener_pid =
             self.context.open_files.get(instance)?.draft.lock().state.opener_pid(handle);
         let write = |open: &Arc<OpenFile>, draft: &mut Draft| {
-            // The kernel sends whole pages, and only the bytes that a program has changed are written. A merge with
-            // another node's version replaces the draft, so the pages are also compared with the drafts from before it.
+            // The kernel sends whole pages, but only the bytes that a program has changed may be written. They are
+            // found by a comparison with the draft. A merge with another node's version replaces the draft, and a page
+            // may stem from before that. So it is also compared with the replaced drafts (`superseded_drafts`).
             let first_changed =
                 draft.write_mapped(tree, offset, bytes, &open.cache.lock().superseded_drafts)?;
-            // If a program on another node relies on this file as shared memory too, the draft is never published.
+            // The program may be using the mapping as shared memory, which cannot work between machines. If a program
+            // on another node does the same with this file, the draft is never published.
             first_changed.map_or(Ok(()), |byte| shared_memory::note_store(tree, draft, byte))
         };
         self.edit(instance, opener_pid.unwrap_or(UNKNOWN_THREAD), write).await
@@ -206,7 +214,8 @@ impl FileContent {
         thread: u32,
         change: impl FnOnce(&Arc<OpenFile>, &mut Draft) -> Result<()>,
     ) -> Result<()> {
-        // A *fenced* draft must never be published, as after the loss of a file lock, and takes no more writes.
+        // A draft is *fenced* if it must never be published, as after its program has lost a file lock. It then takes
+        // no more writes either.
         self.context.leases.check_not_fenced(open.instance)?;
         let mut draft = open.draft.lock();
         self.begin_edit(&mut draft, thread)?;
@@ -222,15 +231,15 @@ impl FileContent {
         if draft.state.handles.is_empty() {
             return Err(FileError::Errno(libc::ESTALE));
         }
-        // Only the node that runs an application has the grant to write its directory.
+        // In an application's directory, only the node that runs the application may write.
         self.context.tree.check_path_writable(&draft.state.handle_details.path)?;
-        // The draft must not be published if the thread loses one of the file locks that it holds now.
+        // Note the file locks that the thread holds now. If it loses one of them, the draft must not be published.
         self.context.leases.local_locks().note_locks_in_force(draft, thread)?;
         // If the last append was half of a write(2), this edit ends the wait for the other half.
         draft.split_append = None;
         draft.writers.insert(thread);
-        // The node may delay an application's answers to its clients until a quorum has its writes. That includes this
-        // one.
+        // The node may delay an application's answers to its clients until a quorum has the application's writes. This
+        // call adds the present edit to the writes that such an answer waits for.
         self.context.tree.databases.cluster().add_draft_write(&draft.state.handle_details.path);
         Ok(())
     }

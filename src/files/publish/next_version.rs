@@ -1,12 +1,22 @@
-//! The transaction that makes a file's next version from an uploaded *draft*, the writes that only this node had.
+//! The transaction that makes a file's next version from a *draft*, the writes that only this node had.
 //!
-//! The draft began with one version of the file, its *base*. A version is a list of *pieces* of 64 KiB. Another node may
-//! have committed a version meanwhile, so [`choose`] picks one of four ways:
+//! Ordinary files are stored in a replicated SQLite database, and `tables` is a transaction of it. A file has a row of
+//! metadata there, its [`Entry`], and a list of the ids of its *pieces* of 64 KiB. The [`Publisher`] commits drafts. It
+//! has uploaded most of the content already, and calls [`Publisher::make_version`] with these arguments:
 //!
-//! - **Publish:** the file still has the base, and the draft becomes the next version.
-//! - **Merge:** the bytes that the draft has changed are written onto the other node's version.
-//! - **Discard:** the draft has nothing to add to that version.
-//! - **[Set aside](super::set_aside):** the draft is stored as a separate file in `lost+found`.
+//! - `attempt` describes this try to commit the draft, and has the draft's metadata (`state`).
+//! - `upload` has the draft's pieces: the ids of the uploaded ones, and the bytes of the rest.
+//! - `difference` says which bytes the draft has changed since its *base*, the version that it began with.
+//!
+//! Another node may have committed a version meanwhile. So [`choose`] picks one of four ways, by the `facts`: how the
+//! program has written the file (such as in place, or from scratch), and where the file's newest version comes from.
+//!
+//! - **Publish:** the newest version is still the base, and the draft becomes the next one.
+//! - **Merge:** the bytes that the draft has changed are written onto the newest version ([`Publisher::merge_into`]).
+//!   If two nodes have changed different parts of the file, both changes stay.
+//! - **Discard:** the draft has nothing to add to the newest version.
+//! - **[Set aside](super::set_aside):** the draft is stored as a separate file in `lost+found`. Its programs get an
+//!   error, and then either go on with the newest version, or get EIO until they open the file again.
 
 use super::Publisher;
 use super::attempt::Attempt;
@@ -20,7 +30,7 @@ use crate::merge::{DraftChanges, Upload};
 use crate::tables::{Entry, HOLE, PieceId, Tables};
 
 impl Publisher {
-    /// Runs the transaction. `upload` has the draft's content, and `difference` says where that differs from the base.
+    /// Does the work of the transaction, and returns what has become of the draft.
     pub(super) fn make_version(
         &self,
         tables: &Tables<'_>,
@@ -59,8 +69,9 @@ impl Publisher {
         }
     }
 
-    /// Merges the draft into `newest`, another writer's version. If both have changed the same bytes, one side loses
-    /// and has to be set aside. Returns `None` if that is the draft.
+    /// Merges the draft into `newest`, another writer's version ("theirs"). If the two conflict over the same bytes,
+    /// one loses and goes to `lost+found`. If theirs loses, this function stores it there. If the draft loses, it
+    /// returns `None`, and the caller does so.
     fn merge_into(
         &self,
         tables: &Tables<'_>,
@@ -71,9 +82,9 @@ impl Publisher {
         facts: PublishFacts,
     ) -> Result<Option<Outcome>> {
         let Version { entry: their_entry, pieces: their_pieces } = newest;
-        // If both sides have written the file from scratch, the draft replaces theirs completely. But a draft that
-        // began with an empty file may never have truncated it, and a merge would keep the end of theirs. So merge as
-        // if it had truncated to zero.
+        // If both sides have written the whole file from scratch, the draft has to replace theirs completely. A draft
+        // that has truncated the file does that anyway. A draft whose base was empty had no need to truncate, so the
+        // merge would keep the end of theirs if that is longer. Such a draft is treated as if it had truncated to zero.
         let replaces_all = facts.are_both_whole() && difference.base_size == 0;
         let truncating =
             replaces_all.then(|| DraftChanges { truncated_to: Some(0), ..difference.clone() });
@@ -92,8 +103,9 @@ impl Publisher {
                 )?)
             }
         };
-        // A program that changes the file in place may compute its next write from bytes that theirs has replaced. That
-        // does not apply if "theirs" is only an earlier attempt of this same draft.
+        // A program that changes the file in place may compute its next write from bytes that it read before the merge.
+        // So the outcome names their pieces, and the program must read their changes before it may overwrite them. That
+        // is not needed if "theirs" is only an earlier attempt of this same draft (`Own`).
         let has_unread_changes =
             facts.pattern == WritePattern::InPlace && facts.newest != NewestOrigin::Own;
         let version = store_next_version(tables, attempt, their_entry, merged.pieces, merged.size)?;
@@ -102,8 +114,11 @@ impl Publisher {
     }
 }
 
-/// Gives each piece that the draft has not changed the id that it has in the file now. The leader *packs* large files in
-/// the background, which changes the ids of their pieces without changing the version, and the old ids are deleted.
+/// Gives each piece that the draft has not changed the id that it has in the file now (`present_ids`).
+///
+/// The draft still has the ids of its base. But the leader reorganises the storage of large files in the background,
+/// which gives their pieces new ids within the same version, and deletes the old ones. A [`HOLE`] is a piece of zeros
+/// that is not stored, and so needs no new id.
 fn use_present_ids(pieces: &mut [PieceId], difference: &DraftChanges, present_ids: &[PieceId]) {
     let base = difference.base.iter().flatten();
     for ((id, base_id), present_id) in pieces.iter_mut().zip(base).zip(present_ids) {
@@ -121,6 +136,7 @@ fn store_next_version(
     pieces: Vec<PieceId>,
     size: u64,
 ) -> Result<Version> {
+    // The stamp also records whether this version has replaced the whole file, which a later merge has to know.
     entry.stamp = attempt.stamp_after(&entry);
     attempt.copy_attributes_to(&mut entry);
     tables.contents().set_new_version(&mut entry, &pieces, size).map(|()| Version { entry, pieces })

@@ -1,18 +1,21 @@
-//! The *overlay*: pages in memory that let plain SQL see the changes of files that the stored tree does not have yet.
+//! The *overlay*: pages in memory that let plain SQL see the changes of files that are not in the database yet.
 //!
-//! The *tree* is the replicated SQLite database of all ordinary files. The node that has the right to run an application
-//! (its *grant*) does not write the tree for each change in the application's directory. It makes a numbered *record* of
-//! the change instead, and sends that to the Raft log in a *batch*.
+//! The *tree* is the replicated SQLite database that stores all ordinary files. A transaction of the tree for each
+//! `rename` or `mkdir` would be slow. But only one node at a time has the *grant*, the right to run an application and
+//! write its directory. That node describes each such change in a small numbered *record* instead, and sends its
+//! records to the Raft log in *batches*. Readers have to see those changes, although the stored tree lacks them.
 //!
-//! The daemon uses the tree through an [`OwnConnection`], a SQLite connection whose writes stay in memory. The overlay
-//! collects the pages that such connections have written for records ([`OwnPages`]), and each later connection reads
-//! them on top of the stored tree:
+//! The daemon uses the tree through an [`OwnConnection`], a SQLite connection whose writes stay in memory. The
+//! [`Overlay`] keeps the pages that were written so, and later connections read them on top of the stored tree.
+//! For example, an application on n1 renames a file:
 //!
-//! - [`Overlay::add`] takes the pages of a record that this node has just made.
-//! - [`Overlay::update_and_attach`] runs before each read or transaction, and [replays](super::replay) all records that
-//!   the overlay lacks.
-//! - Each transaction of the tree also commits the overlay's pages, which is called a *fold* ([`FoldInput`]). The stored
-//!   tree has then changed, so the overlay starts anew.
+//! 1. n1 runs the SQL of the rename and makes record 7. [`Overlay::add`] keeps the changed pages.
+//! 2. The log brings the batch with record 7 to n2. Before n2's next read, [`Overlay::update_and_attach`] *replays* the
+//!    record: it runs the same change there, and keeps the pages. On n1, it also replays the node's own records
+//!    (`own_records`) whenever the overlay has to be rebuilt.
+//! 3. The next real transaction of the tree commits the overlay's pages along with its own. That is called a *fold*,
+//!    and [`Overlay::fold_input`] tells it which records it includes.
+//! 4. The stored tree has changed, so the next `update_and_attach` empties the overlay and builds it anew.
 
 use std::sync::Arc;
 
@@ -34,8 +37,9 @@ pub type TransactionRunner<'a> =
 
 /// What an overlay was built on. It has to be rebuilt when either part changes.
 struct Basis {
+    /// The last transaction of the stored tree, with its checksum.
     tree_position: Position,
-    /// The applications with their grants.
+    /// The applications with their grants, which decide whether this node's records still count.
     applications: Arc<Applications>,
 }
 
@@ -45,7 +49,8 @@ pub struct Overlay {
     /// `None` means that the overlay is invalid, and has to be rebuilt before its next use.
     basis: Option<Basis>,
     pages: OwnPages,
-    /// Which records the stored tree and `pages` together have.
+    /// Which records the stored tree and `pages` together have: the last replayed batch, and the `marks`, which are the
+    /// number of the last record for each node and directory.
     progress: ReplayProgress,
     /// See [`Self::generation`].
     generation: u64,
@@ -57,7 +62,8 @@ pub struct FoldInput {
     pub applications: Arc<Applications>,
     /// For each node and directory, the number of the last record that the overlay has.
     pub marks: Marks,
-    /// This node's records that the overlay has, and the log may lack. There is one run for each directory and grant.
+    /// This node's records that the overlay has, and the log may lack. Each [`RecordRun`] has the consecutive records
+    /// of one directory under one grant.
     pub uncommitted: Vec<RecordRun>,
     /// This node's records whose grant has ended before the log got them. They never take effect.
     pub lost: Vec<RecordRun>,
@@ -70,8 +76,9 @@ impl Overlay {
 
     /// Lays the overlay over a connection that has just begun on the stored tree, and replays the records that are new.
     ///
-    /// Returns false if the connection's tree is too old, so that it has to begin again. That happens if a fold has come
-    /// in between, and this node has dropped the folded batches.
+    /// Returns false if the connection's tree is too old, so that the caller has to begin again. That happens if a fold
+    /// was committed after the connection began. This node has then dropped the folded batches from memory, and the
+    /// connection could see their changes neither in its tree nor by a replay.
     ///
     /// The caller must read `applications` before the connection begins. In the log, the batches of a grant precede its
     /// end. So if `applications` shows that a grant has ended, the tree and the batches that are read later have all of
@@ -166,6 +173,7 @@ impl Overlay {
         let own_id = cluster.own_id();
         let unlogged =
             own_records.records_after(|directory| cluster.last_logged_record_number(directory));
+        // The `epoch` identifies the grant under which the records were made.
         let (uncommitted, lost) = unlogged.into_iter().partition(|records| {
             applications.has_grant(own_id, &records.writer.directory, records.writer.epoch)
         });

@@ -1,11 +1,18 @@
 //! Uploads a *draft*, the writes to an open file that only this node has, so that its commit has little left to carry.
 //!
-//! A file consists of *ranges* of 4 MiB, and these of *pieces* of 64 KiB. A range is sent to a quorum as one *block*.
-//! [`Sender::start_full_ranges`] does that in the background while the program still writes. [`Sender::upload_rest`]
-//! sends all that remains, and waits for it. Pieces that are too few for a block go into transactions of their own
-//! instead, and the last of them are left to the commit, in an [`Upload`].
+//! A [`Draft`] has one id in `draft.pieces` for each *piece* of 64 KiB. A changed piece has the id [`LOCAL`] until the
+//! commit. Each 64 pieces form a *range* of 4 MiB, which can be sent to a quorum as one *block*, outside the Raft log.
+//! The [`Sender`] does that for all files of the node, and sends about [`WINDOW_RANGES`] ranges of a file at a time.
 //!
-//! A changed piece has the id [`LOCAL`] in `draft.pieces` until the commit. `draft.sent` says how far it has got:
+//! For example, a program writes a new file of 8 MiB and 10 KiB, and closes it:
+//!
+//! 1. As soon as the program has filled the first range, [`Sender::start_full_ranges`] begins to send it in the
+//!    background. The same happens with the second.
+//! 2. At the close, [`Sender::upload_rest`] waits for both blocks, and sends any other range that is worth a block.
+//! 3. The last range has one piece, which is too little for a block. It is returned in the [`Upload`], and travels in
+//!    the commit itself. If there were many such pieces, most would go ahead in transactions of their own.
+//!
+//! `draft.sent` says how far each changed piece has got:
 //!
 //! | The piece is | If |
 //! |---|---|
@@ -29,7 +36,7 @@ enum SendPhase {
     BeforePublishing,
 }
 
-/// Returns how many pieces of a range the cluster lacks, and how many pieces the range has in all.
+/// Returns how many changed pieces of a range are unsent or in flight, and how many pieces the range has in all.
 fn count_unsent_pieces(draft: &Draft, range: usize) -> (usize, usize) {
     let indices = pieces_of_range(range, draft.pieces.len());
     let is_unsent =
@@ -52,7 +59,7 @@ impl Sender {
                 unsent == RANGE_PIECES && !draft.sent.is_sending(range)
             };
             if is_ready {
-                // Make room for this range, so that the writer is never more than the window ahead.
+                // Make room for this range. The wait slows down a program that writes faster than the upload goes.
                 self.wait_for_ranges(open, WINDOW_RANGES - 1).await?;
                 self.start_range(open, range, SendPhase::WhileWriting);
             }
@@ -68,8 +75,8 @@ impl Sender {
         // After a failure, drop the ranges that are still on their way, so that a later attempt does not get their
         // errors.
         open.draft.lock().sent.sending.clear();
-        // `unsent_bytes` paces the writer, which waits here whenever it is large. So it starts again at zero even after
-        // a failure, or each further write would repeat the attempt.
+        // `unsent_bytes` counts what was changed since it was last sent. When it is large, the next write has to wait
+        // for this function. So it is reset even after a failure, or each further write would repeat the failed upload.
         if let Err(error) = ranges_sent {
             open.draft.lock().sent.unsent_bytes = 0;
             return Err(error);
@@ -81,15 +88,16 @@ impl Sender {
         };
         let read = |offset| open.draft.lock().read(&self.tree, offset, PIECE_BYTES);
         let note_stored = |index, id| _ = open.draft.lock().sent.pieces.insert(index, id);
-        // This stores all but the last few of the pieces that no block has, and reads those into the result.
+        // Some changed pieces are in no block. This stores most of them in transactions of their own, and puts the
+        // bytes of the last few into the result.
         self.store_pieces(upload, read, note_stored).await
     }
 
     /// Sends all ranges that are worth a block, and waits for them.
     async fn send_remaining_ranges(self: &Arc<Self>, open: &Arc<OpenFile>) -> Result<()> {
         let count = open.draft.lock().pieces.len().div_ceil(RANGE_PIECES);
-        // The first round skips the ranges that were begun while the program wrote. The second round sends those again
-        // whose upload has failed, or that were changed meanwhile.
+        // There are two passes. The first skips the ranges that are still in flight from `start_full_ranges`, and then
+        // waits for everything. The second sends those of them again that have failed, or that were changed meanwhile.
         for _ in 0..2 {
             for range in 0..count {
                 let needs_block = {
@@ -107,8 +115,9 @@ impl Sender {
         Ok(())
     }
 
-    /// After a small write into a large file, the draft has only the written bytes (an *overwrite*), and not their
-    /// whole piece. This makes all such pieces complete and local, and fetches blocks for that as needed.
+    /// After a small write into a large file, the draft has only the written bytes (an *overwrite*), and not the rest
+    /// of their piece. Only whole pieces can be sent, so this copies the rest, and makes each such piece [`LOCAL`]. If
+    /// the old content is in a block that this node lacks, the block is fetched first.
     async fn copy_overwritten(&self, open: &Arc<OpenFile>) -> Result<()> {
         let mut fetched = Vec::new();
         while !open.draft.lock().overwrites.indices().is_empty() {

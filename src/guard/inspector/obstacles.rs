@@ -2,7 +2,12 @@
 //! only at a failover.
 //!
 //! The *guard*, the process that supervises the application, calls [`ObstacleSearch::run_round`] every few seconds, with
-//! or without an *instance* (the running application). Besides checking, a round has these effects:
+//! or without an *instance* (the running application). The [`Inspector`] has what a round works on: the application's
+//! `settings`, its `payload` (a command, systemd units or a Compose project), the floating IP `address` that follows it
+//! from machine to machine, and the `heartbeat`, the guard's regular report to the leader.
+//!
+//! A round checks that the application has what it needs to start, that no stranger uses its address, that the
+//! software's versions fit, and that its ports are free. The first failure is the obstacle. It also has these effects:
 //!
 //! - It stops containers of the application that somebody has started without the guard.
 //! - The first time, it sets this machine's own old copy of the data aside.
@@ -45,8 +50,8 @@ pub struct ObstacleSearch {
 }
 
 impl ObstacleSearch {
-    /// Runs one round, and returns its obstacle. If it hangs, that itself is reported as an obstacle until it ends. If it
-    /// has to stop containers, it describes that in `reverted_change`.
+    /// Runs one round, and returns its obstacle. While a round hangs, the heartbeat reports the hang as an obstacle. If
+    /// the round has to stop containers, it describes that in `reverted_change`.
     pub async fn run_round(
         &mut self,
         inspector: &Inspector<'_>,

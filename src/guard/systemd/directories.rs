@@ -1,7 +1,17 @@
 //! Derives from the settings of its units where an application keeps its data (`systemd.exec(5)`).
 //!
-//! A `StateDirectory`, and a working directory that belongs to the service's user, become *places*: directories that
-//! are kept on the replicated mount. About other paths that the units may write, the user has to decide.
+//! A failover takes along only the *places*, the directories that are kept on the replicated mount. The user's
+//! [`Choices`] can name more of them (`--replicate`), or say that each machine has its own copy of a path (`--local`).
+//! [`derive_places`] sorts the paths in the units' settings:
+//!
+//! | Setting | Result, unless the path is local or on the mount already |
+//! |---|---|
+//! | `StateDirectory` | A place |
+//! | `WorkingDirectory` | A place if the service's user owns it, except for root, a home, and paths such as `/tmp` |
+//! | `ReadWritePaths`, `BindPaths` | An error that asks for a choice, unless the path is replicated or like `/tmp` |
+//!
+//! [`own_writable`] lists paths from the same settings for the code that restricts where the service may write.
+//! [`create_tmpfiles`] makes the subdirectories that a package expects in a place.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -16,8 +26,9 @@ use crate::tool;
 /// The properties that say where a service can write.
 pub(super) const PROPERTIES: &str = "StateDirectory,ConfigurationDirectory,DynamicUser,User,WorkingDirectory,ReadWritePaths,BindPaths";
 
-/// The directories that hold a service's state, and the others that it may write. `is_its_own` says whether a directory
-/// belongs to the service's user.
+/// Returns two lists: the directories that hold a service's state, and the others that it may write. `is_its_own` says
+/// whether a directory belongs to the service's user. Devices, temporary files, logs and caches are *machine-specific*,
+/// and count neither as a working directory with state, nor for the second list.
 fn state_and_other_writable(
     properties: &Properties,
     is_its_own: impl Fn(&Path) -> bool,
@@ -68,7 +79,7 @@ pub fn derive_places(
     let mut state = Vec::new();
     let mut writable = Vec::new();
     for unit in units.all().filter(|unit| unit.is_service()) {
-        // These are the unit's own settings, without the additions of the guard's drop-in.
+        // Read the unit's own settings, without the restrictions that litefs-py adds in a drop-in file.
         let properties =
             unit.show_unconfined(PROPERTIES).map_err(|error| unit.failure(error.to_string()))?;
         let uid = User::named(properties.get("User")).map_or(0, |user| user.uid);

@@ -1,27 +1,33 @@
 //! Tracks the transaction of the application that has a database's write lock.
 //!
-//! A [`Hold`] lasts from the answer that grants the write lock to its release. It is part of the [`Gate`], the state
-//! machine that decides who may use one database on this node. The hold's [`Phase`] follows the transaction to its
-//! *commit point*, the file operation that would complete it. The daemon withholds that operation until the Raft log
-//! has given its *verdict*: committed or refused. With write-behind, the operation returns first, and the commit is
-//! *pending* until the verdict.
+//! A [`Hold`] lasts from the answer that grants SQLite's write lock to its release. Its [`Phase`] follows the
+//! transaction to its *commit point*, the file operation that would complete it. The daemon withholds that operation
+//! until the Raft log has given its *verdict*: committed or refused. With write-behind, the operation returns first,
+//! and the commit is *pending* until the verdict. So an ordinary commit goes from `Writing` through `Committing` to
+//! `Committed`, and then the application unlocks.
 //!
-//! | Phase | Event | Next phase |
-//! |---|---|---|
-//! | `Writing` | The commit point | `Committing`, or `Pending` with write-behind |
-//! | `Writing` | Another node has committed | `Doomed` |
-//! | `Committing` | Committed, refused, or nothing has changed | `Committed`, `Doomed`, or `Writing` |
-//! | `Committing` | The COMMIT fails before the verdict | `OutcomeOpen` |
-//! | `OutcomeOpen` | Any verdict | `Doomed` |
-//! | `Committing`, `OutcomeOpen` | As above, in place of `Doomed`, with `locking_mode=EXCLUSIVE` and nothing queued | `Writing` |
-//! | `Pending` | The writer syncs | `Syncing` |
-//! | `Pending`, `Syncing` | Committed | `Committed` |
-//! | `Syncing` | Refused (a writer in `Pending` cannot be told) | `Doomed` |
+//! The second half of the file changes the phase. Those are methods of the [`Gate`], the state machine that decides who
+//! may use one database on this node. It has the present `hold`, a `queue` of the transactions that other nodes have
+//! committed and that the files here still lack, and the state of the pending commits (`tail`). The gate does no I/O.
+//! For each event it gets a [`Step`], which has the time and collects the [`Effect`]s that the caller has to carry out.
 //!
-//! The transitions of pending commits are in [`super::tail`], and the others here. The end of a hold is in
-//! [`super::orphan`]: if an application unlocks or dies too early, its hold is *orphaned*, and the daemon keeps it as the
-//! owner [`ORPHAN_HOLDER`]. The gate's `queue` has the transactions of other nodes that wait to be applied. The gate does
-//! no I/O, and pushes [`Effect`]s for its caller onto the current [`Step`].
+//! | Phase | Event | Method | Next phase |
+//! |---|---|---|---|
+//! | `Writing` | The commit point | `on_commit_point` | `Committing` |
+//! | `Writing` | Another node has committed | `doom_if_writing` | `Doomed` |
+//! | `Committing` | The log commits | `on_committed` | `Committed` |
+//! | `Committing` | Nothing has changed | `on_nothing_changed` | `Writing` |
+//! | `Committing` | The log refuses | `on_refused_or_late_verdict` | `Doomed` |
+//! | `Committing` | The COMMIT fails before the verdict | `on_failed_before_verdict` | `OutcomeOpen` |
+//! | `OutcomeOpen` | Any verdict | `on_refused_or_late_verdict` | `Doomed` |
+//! | `Committed`, `Pending` | The writer begins another transaction | `write_again` | `Writing` or `Doomed` |
+//!
+//! With write-behind, [`super::tail`] leads from `Writing` to `Pending`, and on to `Syncing` if the writer syncs. Both
+//! become `Committed` if the log commits. If it refuses, only a writer in `Syncing` can still be told, and is `Doomed`.
+//!
+//! If an application unlocks or dies while the daemon still needs the lock, as it does until the verdict, the hold is
+//! *orphaned*: the daemon keeps it, as the owner [`ORPHAN_HOLDER`]. After each verdict, `end_if_orphaned` releases such
+//! a hold if that is possible yet.
 //!
 //! # Rules
 //!
@@ -143,8 +149,8 @@ impl Gate {
         }
     }
 
-    /// Records that the log has committed the writer's transaction as entry `index`. `incarnation` identifies this life of
-    /// the database's name, which its first commit begins.
+    /// Records that the log has committed the writer's transaction as entry `index`. `incarnation` tells this database
+    /// from earlier ones of the same name, and is assigned by its first commit.
     pub(super) fn on_committed(
         &mut self,
         incarnation: Incarnation,
@@ -154,9 +160,10 @@ impl Gate {
         self.incarnation = Some(incarnation);
         if let Some(hold) = &mut self.hold {
             hold.phase = Phase::Committed { index };
-            // If its programs write without a pause, this node keeps its permission to write a little longer.
+            // If local programs write without a pause, this node keeps the cluster-wide write lock a little longer.
             self.continue_turn(step);
-            // The node that has written last is the one that switches a new database to WAL mode. Any other database ignores this.
+            // The node that has written last is the one that switches a new database to WAL mode. For any other
+            // database, the flag has no effect.
             self.must_switch_to_wal = true;
             self.end_if_orphaned(step);
         }
@@ -167,14 +174,17 @@ impl Gate {
         self.end_without_commit(Phase::Writing, step);
     }
 
-    /// Records the verdict on a transaction whose COMMIT fails, or has failed already.
+    /// Records that the log has refused the transaction, or has given any verdict after the COMMIT had failed. Either
+    /// way the writer gets or has got an error, and so must not go on with this transaction.
     pub(super) fn on_refused_or_late_verdict(&mut self, step: &mut Step<'_>) {
         self.end_without_commit(Phase::Doomed, step);
     }
 
+    /// Moves the hold to `next_phase`, after a COMMIT that has added no transaction for its writer.
     fn end_without_commit(&mut self, next_phase: Phase, step: &mut Step<'_>) {
-        // An application in exclusive locking mode writes its next transaction over the refused one, without unlocking.
-        // So it is doomed only if another node's commit is queued.
+        // The exception is an application that has SQLite's EXCLUSIVE lock (`writes_alone`). It may write its next
+        // transaction over the refused one without unlocking, and so goes back to `Writing`. That is not allowed if
+        // another node's commit is queued, because the next transaction would build on old data.
         let may_write_again =
             self.queue.is_empty() && self.hold.is_some_and(|hold| self.writes_alone(&hold));
         if let Some(hold) = &mut self.hold {

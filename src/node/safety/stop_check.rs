@@ -1,8 +1,16 @@
 //! Decides whether the cluster can do without a member, for `litefs-py member can-stop` and for rolling upgrades.
 //!
-//! All members have just tested themselves, and reported their [`ClusterHealth`]. The voters that remain have to be a
-//! quorum, have the *blocks* that hold the content of large files, continue the backup, and run the applications. In a
-//! cluster of two nodes and a *witness*, one node is a quorum if it can borrow the witness's vote.
+//! All members have just tested themselves. [`ClusterHealth`] has each one's result, its [`Condition`], and `status` is
+//! this node's view of the cluster. [`check_stop`] collects the reasons against the stop, in this order:
+//!
+//! 1. The members' data differ.
+//! 2. The remaining voters would be no quorum ([`reliable_voters`]), or lack *blocks*, which hold the content of large
+//!    files ([`block_shortage`]). In a cluster of two nodes and a *witness*, a third voter without data, one node is a
+//!    quorum if it can borrow the witness's vote.
+//! 3. The backup would stop ([`backup_obstacles`]).
+//! 4. Wiping the member's disk would destroy data ([`wipe_obstacles`]), or it could not return ([`blocking_problems`]).
+//! 5. No other machine could run one of the applications ([`stranded_applications`]).
+//! 6. Another machine is being upgraded.
 //!
 //! # Rules
 //!
@@ -95,6 +103,7 @@ fn reliable_voters<'a>(
         let missing_link = counted_voters
             .iter()
             .find_map(|(counted, _)| cluster_health.describe_missing_link(other, counted));
+        // A member is `fit` if it has reported that it is ready, and its disk has no fault.
         match (cluster_health.fit(other), missing_link) {
             (Ok(condition), None) => counted_voters.push((other, condition)),
             (Err(why), _) | (Ok(_), Some(why)) => not_ready.push(why),

@@ -6,7 +6,8 @@
 //! 1. It reopens the WAL and the wal-index of the last *generation*, which is the number in the wal-index's file name.
 //! 2. It reads the [`RestartFile`] of that generation, in which the previous daemon has saved the *progress*
 //!    ([`SavedProgress`]) and the *users*, which are the open files and locks of the applications.
-//! 3. It rebuilds the page checksums from the database file and the WAL, and compares their XOR with the saved checksum.
+//! 3. It rebuilds the page checksums from the database file and the WAL. Their XOR is the checksum of the whole
+//!    database, and has to equal the one that was saved for the *head*, the last committed transaction.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -79,7 +80,8 @@ struct SavedProgress {
     was_writing_file: bool,
     /// The *pending commits* at the end of the WAL, which no quorum has accepted yet.
     tail: Option<WalTail>,
-    /// The last batch of pending commits that was refused or timed out, and was undone by appending further frames.
+    /// The last group of commits that shared one log entry, was refused or timed out, and was undone by appending
+    /// frames.
     withdrawn_group: Option<WithdrawnGroup>,
 }
 
@@ -108,8 +110,8 @@ fn resume_with(
         decode(progress).map_err(|e| unusable(e.to_string()))?;
     let metadata =
         DatabaseMetadata::read(&path)?.ok_or_else(|| unusable("it is missing".into()))?;
-    // The metadata file says up to which entry the database is durable. It is ahead of the progress only if the
-    // previous daemon ended while it installed a snapshot.
+    // Beside the restart file, the database has a metadata file, which says up to which entry of the log it is durable.
+    // That entry is ahead of the progress only if the previous daemon ended while it installed a snapshot.
     if !applied.covers(&metadata) {
         return Err(unusable(
             "it names a snapshot that is only partly in the database file".into(),

@@ -124,6 +124,7 @@ impl Inspection {
 
         // Record the owners and modes of the directories above the places, and of the user's project directory, so that
         // other machines can create them. The user's directory is the last of `directories()`.
+        // Only a Compose project has such a directory, so `project_directory` also tells the kinds apart below.
         let project_directory = payload.project().and_then(|project| project.directories().last());
         let directories =
             payload.usual_paths_outside_docker().filter_map(Path::parent).chain(project_directory);
@@ -143,7 +144,8 @@ impl Inspection {
         Ok(())
     }
 
-    /// Warns if this machine cannot confine the application, or cannot report the writes that it refuses.
+    /// Warns if this machine cannot keep the application from writing to undecided paths (see the rule above), or
+    /// cannot report the writes that it refuses.
     fn note_limits_of_confinement(&mut self, settings: &Settings, payload: &Payload) {
         self.notes.extend(payload.confinement.warning_if_unconfined());
         let is_dev_cluster = settings.shares_machine;

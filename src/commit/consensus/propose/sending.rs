@@ -1,5 +1,9 @@
 //! The task that sends one proposal to the Raft leader, until the log has a *verdict* on it: accepted or refused.
 //!
+//! The [`Proposer`] puts this node's transactions into the log. It keeps the id of each one in `undecided`. When the
+//! verdict is applied, the id is removed from there, and `decided` wakes the task. `group` is the Raft cluster, and
+//! `contact` tracks whether a quorum answers.
+//!
 //! If no verdict comes, or the leader changes, the task sends the same command again. That is always safe, because the
 //! state machine never judges an id twice.
 //!

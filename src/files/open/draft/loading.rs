@@ -1,12 +1,25 @@
-//! Reads the drafts that the previous daemon has left on the disk.
+//! Reads the drafts that the previous daemon has left on the disk, so that open files survive a restart.
 //!
-//! A *draft* is a committed version of a file, its *base*, plus the writes that only this node has. Its content is a list
-//! of *pieces* of 64 KiB. A changed draft was [saved](super::saving) in a *spool*, a file of its own, and an unchanged
-//! one in a *slot* of a shared file. Both have the draft's metadata (`state`) and the ids of its pieces.
+//! A [`Draft`] is an open file as this node sees it: a committed version, its *base*, plus the writes that are not
+//! committed yet. It has metadata (`state`), and a list with one id for each *piece* of 64 KiB. That id either names
+//! content that the cluster stores, or is [`LOCAL`] if only this node has the bytes. The open file is identified by a
+//! [`FileInstance`]. After each commit it gets a new draft, with the next `serial` number.
 //!
-//! An *instance* is one open version of a file. It gets a new draft after each commit, with the next `serial` number. The
-//! new draft of a large file reuses the old spool: it writes its state there, and then puts the version of its base into
-//! the spool's name. It syncs neither step.
+//! The previous daemon has saved the state and the list in one of two ways:
+//!
+//! - A changed draft has a file of its own, its *spool*, which also holds the written bytes.
+//! - An unchanged draft needs only a *slot* in a file that all drafts share.
+//!
+//! [`Draft::load_all`] reads all spools ([`Draft::from_spool`]) and all slots, and keeps one draft for each open file.
+//!
+//! Most checks in `from_spool` exist because the next draft of a large file reuses the spool of the last one. It first
+//! writes its state, which has the version of its base, say 71. Then it renames the spool, so that the name ends in 71
+//! instead of 70. Neither step is synced, so the two can disagree:
+//!
+//! | State | Name | Cause | What happens here |
+//! |---|---|---|---|
+//! | 70 | 71 | A power loss has kept only the rename | The spool is removed ([`is_stale_after_power_loss`]) |
+//! | 71 | 70 | The daemon was killed between the steps, and its mount has survived | The draft is loaded |
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -40,8 +53,11 @@ fn equals_base(state: &DraftState, pieces: &[PieceId]) -> bool {
     state.change == Change::None && !pieces.contains(&LOCAL)
 }
 
-/// Derives the small writes whose pieces were not copied into the spool. Their list is not saved, but that of all
-/// written ranges is. The latest of those is in the state, and the others are in the spool.
+/// Rebuilds the draft's *overwrites*. After a small write into a piece that the cluster stores, the spool has only the
+/// written bytes, and the piece keeps its id instead of becoming [`LOCAL`].
+///
+/// The list of overwrites is not saved, but it follows from the byte ranges that programs have written. The latest of
+/// those ranges is in the state, and the earlier ones are listed in the spool.
 fn read_overwrites(
     spool: &Spool,
     state: &DraftState,
@@ -73,8 +89,8 @@ impl Draft {
             }
         }
         // The previous daemon may have ended between saving a new draft and removing the old one. Keep one draft of
-        // each instance: a spool before a slot, and then the highest serial. Preferring even an older spool is safe,
-        // because committing a draft twice does no harm.
+        // each open file: a spool before a slot, and then the highest serial. A spool that is older than the slot may
+        // have been committed already. It is safe to prefer it all the same, because a second commit does no harm.
         drafts.sort_by_key(|draft| (draft.instance, draft.spool.is_none(), Reverse(draft.serial)));
         drafts.dedup_by(|candidate, kept| {
             let is_duplicate = candidate.instance == kept.instance;
@@ -101,8 +117,9 @@ impl Draft {
             spool.remove();
             return Ok(None);
         };
-        // The state is valid, but the name may have an older version, if the daemon was killed just before it renamed
-        // the spool. Remove that, or the draft would be dropped as stale after a later reboot.
+        // The state is valid, but the name may still have an older version (the second row of the table above). Take
+        // the version out of the name. Otherwise a later reboot would find that the two differ, and drop the draft as
+        // stale.
         spool.remove_version_from_name(instance, serial)?;
         let pieces = spool.piece_ids(state.entry.size)?;
         if equals_base(&state, &pieces) {
@@ -123,7 +140,8 @@ impl Draft {
         pieces: Vec<PieceId>,
     ) -> Self {
         Self {
-            // The pieces of the base are not saved, so they are known only if the draft still has them.
+            // A merge needs the piece ids of the base. They are not saved separately, so they are known only if the
+            // draft is unchanged.
             base: equals_base(&state, &pieces).then(|| pieces.clone()),
             writers: if state.is_unpublished() {
                 BTreeSet::from([UNKNOWN_THREAD])

@@ -1,15 +1,21 @@
 //! One attempt of this node to become the Raft leader, and its answers to the attempts of others.
 //!
-//! A campaign is a *pre-vote* (Raft dissertation §9.6) and then openraft's election. A voter normally refuses during
-//! its *lease*, the time after a heartbeat in which it stays with its leader. A candidate that knows that the leader's
-//! process is dead marks its request as a `transfer` of leadership (§4.2.3), which voters grant despite the lease.
+//! [`Elections`] decides when this node campaigns, ahead of openraft's own timer. [`Elections::campaign`] first
+//! holds a *pre-vote* (Raft dissertation §9.6), and then starts openraft's election. [`Elections::answer_pre_vote`] is
+//! the voter's side. A [`CoreState`] is a reading of openraft's state: this node's `vote`, and its `last_contact`, the
+//! time when it last voted or heard from its leader.
 //!
-//! Two measures keep two nodes that campaign at the same time from splitting the vote:
+//! A voter normally refuses during its *lease*, the time after a heartbeat in which it stays with its leader. A
+//! candidate that knows that the leader's process is dead marks its request as a `transfer` of leadership (§4.2.3),
+//! which voters grant despite the lease.
 //!
-//! - `concessions` counts the pre-votes that this node has granted to better candidates. If it grows during this node's
-//!   own pre-vote, this node leaves the election to that candidate.
-//! - `candidacy` is locked for writing while this node's own election is under way, and it grants no pre-vote then. The
-//!   other node would begin an election too, and vote for itself before this node's request arrives.
+//! Two fields of `Elections` keep two nodes that campaign at the same time from splitting the vote:
+//!
+//! - `concessions` counts the pre-votes that this node has granted to better candidates: those with a later log, or
+//!   else a lower id. If it grows during this node's own pre-vote, this node leaves the election to that candidate.
+//! - `candidacy` is locked for writing while this node's own election is under way, and the node grants no pre-vote
+//!   then. Otherwise the other node would begin an election too, and vote for itself before this node's request
+//!   arrives.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -80,8 +86,8 @@ impl Elections {
     ) -> bool {
         let is_leader_dead = self.leader_known_dead_for(after).is_some();
         match pre_vote {
-            // A message from the leader during the pre-vote cancels the election, unless the leader is dead: its last
-            // entries may be read after the news of its death.
+            // If the leader was heard during the pre-vote, it is alive, and the election is cancelled. That does not
+            // hold for a leader that is known to be dead, whose last messages may be read after the news of its death.
             PreVote::Won => after.last_contact == before.last_contact || is_leader_dead,
             PreVote::Refused => false,
             // The election cannot be won. After a death it is held all the same, because it begins a term without a

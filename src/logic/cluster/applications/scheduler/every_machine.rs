@@ -1,20 +1,28 @@
 //! The leader's decisions on the reports about an application that runs on every machine at once.
 //!
-//! On each machine, a *guard* process supervises one *instance* of the application, and reports to the leader's
-//! [`Scheduler`]. It may run the instance only while the Raft log gives it a *grant*. Each report leads to at most one
-//! change of the log, and is then handled again.
+//! On each machine, a *guard* process supervises one *instance* of the application, and sends the leader a [`Report`]
+//! again and again. It may run the instance only while the Raft log gives it a *grant*. The functions here compare a
+//! report with the log: `apps` has all applications, `application` this one, and `instances` its instance on each node.
+//! If they return a change, the caller commits it and handles the same report again. The [`Scheduler`] is the leader's
+//! memory of the latest reports, and knows which guards are available.
 //!
-//! An update makes a new *release*, with a new *definition* of what the machines run. A *rolling* update gives one
-//! machine after the other its *turn* ([`super::turns`]), which goes like this:
+//! | Function | Decides |
+//! |---|---|
+//! | [`add_instance_state`] | What the guard is told in the answer to its report |
+//! | [`change_for_stopped_instance`] | What the log records when a guard gives up its grant |
+//! | [`change_for_running_instance`] | What it records of a running instance, such as being *ready* (healthy) |
+//! | [`Scheduler::may_start_instance`] | Whether a guard without a grant gets one |
+//! | [`Scheduler::unwanted_instance`] | Which instance should stop, because its machine is in maintenance or faulty |
 //!
-//! 1. [`add_instance_state`] tells the guard of the new definition, and the guard stops its instance.
-//! 2. The guard starts a new instance under the same grant. If it gives the grant up instead
-//!    ([`change_for_stopped_instance`]), [`Scheduler::may_start_instance`] decides when it gets another.
-//! 3. [`change_for_running_instance`] records the new definition, and then that the instance is *ready*: it passes its
-//!    health check.
+//! Most of the conditions concern updates. An update is an *operation* that makes a new *release*, with a new
+//! *definition*: the options, files and images that the machines run. A *rolling* update gives one machine after the
+//! other its *turn*. For example, when n1 has the turn:
 //!
-//! The first instance of a release starts alone, and runs the *release command* beforehand, such as a migration. The
-//! release is *unproven* until that instance is ready.
+//! 1. The answer tells n1's guard that its definition is outdated, and the guard stops its instance. The others run on.
+//! 2. The guard starts a new instance, normally under the same grant. If that is the first of the release, it runs the
+//!    *release command* beforehand, such as a migration.
+//! 3. The log records n1's new definition, and later that its instance is ready. That *proves* the release. Until then,
+//!    no other machine may start an instance ([`awaits_first_instance`]).
 
 use std::time::Duration;
 
@@ -49,14 +57,15 @@ pub(super) fn add_instance_state(
     };
     let Some(instance) = instances.by_node.get(node) else { return answer };
     let is_current = apps.is_current_definition(name, instance.definition.as_ref());
-    // Revisions number the definitions, and a guard stops its instance as soon as it learns of a later one. So it is
-    // told the latest one only when it is to replace the instance, and otherwise gets its own back.
+    // Each new definition has a higher `revision`, and a guard stops its instance as soon as it learns of a revision
+    // above its own. So the answer has the latest revision only if this guard is to replace its instance now: it has
+    // the turn, or the update is not rolling (`Reject`). Any other guard gets its own revision back, and runs on.
     let (latest_revision, guards_revision) = (answer.revision, report.revision);
     let are_all_replaced_at_once = instance.goal == InstanceGoal::Reject;
     let has_to_replace = instances.turn == Some(*node) || are_all_replaced_at_once;
     let runs_release_command = is_current && apps.is_release_command_due(name);
     GuardAnswer {
-        // The one *active* instance also has the floating IP address.
+        // One of the instances is the *active* one. Its machine has the application's floating IP address.
         is_active: instances.active == Some(*node),
         is_rolling: is_current && apps.is_rolling(name),
         is_first_of_release: runs_release_command,
@@ -132,6 +141,7 @@ fn change_for_ready_instance(
         // The user's command is still checking the application, which it has just added to the cluster.
         Some(OperationPhase::Verifying) => None,
         _ => {
+            // If this is the first ready instance of the current release, the step records that release as proven.
             let is_current = apps.is_current_definition(name, definition.as_ref());
             let newly_proven = if is_current { apps.unproven_release(name) } else { None };
             let proven_release =
@@ -187,8 +197,8 @@ impl Scheduler {
         apps.drained().contains(node) && application.guards.keys().any(can_serve)
     }
 
-    /// Returns a node whose instance should stop, because the node is drained or has a faulty disk, and a better
-    /// machine has a ready instance for its clients.
+    /// Returns a node whose instance should stop, because the node is drained (in maintenance) or has a faulty disk,
+    /// and a better machine has a ready instance for its clients.
     pub(super) fn unwanted_instance(
         &self,
         apps: &Applications,

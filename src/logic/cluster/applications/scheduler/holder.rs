@@ -1,12 +1,23 @@
-//! What the leader does about a report of a *holder*: a guard whose node has a *grant*, the right to run the
-//! application. Each grant is known by its number, the *epoch*.
+//! What the Raft leader does about the report of a machine that runs an application.
 //!
-//! A *guard* supervises the *instance* (the application's processes) on one machine. Each report of a holder renews its
-//! grant, until it reports that the instance has stopped. The log also learns here when the instance becomes *ready*,
-//! which means that it passes its health check.
+//! On each machine, a *guard* process supervises the application's processes, its *instance*, and sends the leader a
+//! [`Report`] again and again. It may run the instance only while its node has a *grant*, a lease that the log records
+//! and that is known by its number, the *epoch*. A guard with a grant is a *holder*.
 //!
-//! An *operation* is an update, rollback or restore that is under way. The instance that it starts is on *trial*:
-//! clients are held back until it is ready for the first time.
+//! The [`Scheduler`] is the leader's memory of those reports, and `apps` is what the log says of all applications. The
+//! scheduler does no I/O. It answers with a [`Decision`]: `Renew` extends the lease, `Wait` does not, and `Change`
+//! makes the caller commit a change to the log and then pass the same report in again.
+//!
+//! [`Scheduler::handle_holder_report`] takes the first case that applies:
+//!
+//! 1. Clients can reach an instance from which the log says they are held back: correct the log ([`reveals_exposure`]).
+//! 2. The instance has stopped: end the grant.
+//! 3. The guard's command-line options differ from those in the log: fail, or stop renewing.
+//! 4. Otherwise [`Scheduler::renew_grant`]. If the instance has become *ready* (it passes its health check) or has
+//!    ceased to be, [`decide_on_readiness`] logs that first.
+//!
+//! An *operation* is an addition, update, rollback or restore that is under way. The instance that it starts is on
+//! *trial*: clients are held back until it is ready, so that a failed update can return to the earlier data.
 
 use std::time::Duration;
 
@@ -32,7 +43,8 @@ impl Scheduler {
             return Ok(Decision::Change(apps.operation_change(name, step)));
         }
 
-        // The holder has stopped its instance, and gives up its grant. The next grant then need not wait for the lease.
+        // The holder has stopped its instance, and promises not to use any epoch up to `last_epoch` again. So its grant
+        // ends at once, and the next holder need not wait for the lease to run out.
         if let InstanceReport::Idle { last_epoch, failure } = &report.instance
             && *last_epoch >= grant.epoch
         {
@@ -48,7 +60,7 @@ impl Scheduler {
         }
 
         // The guard was started with another command-line option than the log has. That is an error while other machines
-        // have guards. Otherwise the log takes the guard's options once the grant has ended.
+        // have guards. Otherwise the answer is `Wait`, and the log takes the guard's options once the grant has ended.
         if let Some(option) = report.first_differing_option(application) {
             return Self::adopt_options(apps, application, report, option);
         }
@@ -77,7 +89,8 @@ impl Scheduler {
         };
         self.record_report(now, report, Availability::Available);
         let name = &report.name;
-        // Only an application that runs on every machine has its instances in the log.
+        // Most applications run on one machine at a time. For one that runs on every machine, the log has an instance
+        // for each node, and `every_machine` compares the report with that.
         if let Some(instance) = application.instance_on(report.node) {
             let change = every_machine::change_for_running_instance(
                 apps,
@@ -88,7 +101,8 @@ impl Scheduler {
             );
             return change.map_or(Decision::Renew(grant.epoch), Decision::Change);
         }
-        // Data outside the mount keep the application from being moved voluntarily.
+        // Remember whether the instance keeps data outside the replicated mount. A move would leave those behind, so
+        // the scheduler then does not move the application voluntarily.
         match &report.left_behind {
             Some(path) => self.data_outside_mount.insert(name.clone(), path.clone()),
             None => self.data_outside_mount.remove(name),
@@ -119,13 +133,14 @@ fn decide_on_readiness(
     is_ready: bool,
 ) -> Decision {
     let name = &report.name;
+    // The readiness of an instance no longer matters if it has to stop, or if an operation has replaced what it runs.
     let is_about_to_stop =
         application.must_give_up_grant() || apps.is_outdated(name, report.revision);
     if is_ready == grant.is_ready || is_about_to_stop {
         return Decision::Renew(grant.epoch);
     }
-    // `Step::Ready` lets clients in, so an operation has to end first. Until then the grant is not ready, so the change
-    // can only be that the instance has become ready.
+    // The readiness has changed. During a trial, the log says that the instance is not ready, so it has just passed its
+    // health check. `Step::Ready` would let clients in, so the operation has to end first, with `Pass`.
     match apps.operation(name).map(|operation| operation.phase) {
         Some(OperationPhase::Trial) => {
             Decision::Change(apps.operation_change(name, OperationStep::Pass))
