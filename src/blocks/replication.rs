@@ -1,8 +1,11 @@
 //! Sends a block to a quorum of the nodes, and fetches one from wherever a copy is left.
 //!
-//! A *block* is an immutable file with up to 4 MiB of a large file, and travels outside the Raft log. A writer calls
-//! [`Blocks::replicate`] before it *publishes* the block, which means that it commits a file that uses it. A node that
-//! missed a block, or whose copy is damaged, calls [`Blocks::fetch`]. Both work with any executor.
+//! A *block* is an immutable file with up to 4 MiB of a large file, and travels outside the Raft log. [`Blocks`] has
+//! this node's blocks on disk (`store`), a client for each other node (`peer`), and a reader of the `backup`.
+//!
+//! A writer calls [`Blocks::replicate`] before it *publishes* the block, which means that it commits a file that uses
+//! it. A node that missed a block, or whose copy is damaged, calls [`Blocks::fetch`]. Both work with any executor,
+//! because `on_runtime` moves their work to the node's Tokio runtime. `on_disk` runs a closure that may block.
 //!
 //! # Rules
 //!

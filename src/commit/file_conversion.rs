@@ -37,6 +37,7 @@ pub(crate) type IsWritten = Box<dyn Fn(&DatabaseName) -> bool + Send + Sync>;
 
 /// The steps of a conversion between an ordinary file and a database.
 pub struct FileConversion {
+    /// This node's databases, by name. Its `shared()` has the settings and the Raft group.
     catalog: Arc<Catalog>,
     is_written_as_file: OnceLock<IsWritten>,
 }

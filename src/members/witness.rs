@@ -4,9 +4,14 @@
 //! the other borrows the witness's Raft vote, and can then commit alone. The witness keeps a *record* on its disk of
 //! which node has borrowed the vote, and of the cluster that it serves.
 //!
-//! Adding a witness checks it, and writes its [`WitnessRegistration`], which has its address and access token, into the
-//! replicated state. Removing it deletes the registration, and empties the record. In both cases the `raft` crate then
+//! These are methods of [`MembershipManager`], which changes who belongs to the cluster. It first commits the wanted
+//! members to the *registry* in the replicated state (`change_registry`). `reconcile_and_wait` then makes Raft's
+//! membership follow the registry.
+//!
+//! `add_witness` checks a witness, and writes its [`WitnessRegistration`], which has its address and access token, into
+//! the registry. `remove_witness` deletes the registration, and empties the record. In both cases the `raft` crate then
 //! gives or takes the vote, in steps that `adjust_witness` drives. The witness votes only while exactly two nodes do.
+//! Both functions return a [`Told`], the answer for the operator.
 
 use std::time::Duration;
 

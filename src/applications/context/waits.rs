@@ -1,4 +1,6 @@
-//! The waits that the `app` commands share. Each polls this machine's node about one application.
+//! The waits that the `app` commands share. They are methods of [`AppContext`], which has one application's name, the
+//! connection to this machine's `node`, and the `observer` that shows progress to the user. Its `barrier` waits until
+//! that node has applied all that the cluster has committed, and its `history` has the application's operations.
 //!
 //! An application runs from a stored *definition*, once the cluster has recorded root's *approval* of it. Each machine
 //! *installs* that definition, and starts a *guard*, the process that supervises the application there. An *operation*

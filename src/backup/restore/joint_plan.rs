@@ -1,16 +1,19 @@
 //! Plans the restore of several databases as of one time.
 //!
 //! The backup *target* (a bucket or a directory) stores each database in *lines*, each a full copy with the later
-//! changes, and lists them in its *catalog*. A [`Plan`] names the files that give one state of one database. A
-//! [`JointPlan`] has a plan for each database, and takes the states from the first of these that exists ([`Basis`]):
+//! changes, and lists them in its *catalog*. A [`Plan`] names the files that give one state of one database, and a
+//! [`JointPlan`] has one for each database. [`JointPlan::new`] takes the states from the first [`Basis`] that exists:
 //!
-//! 1. A *moment*, a restore point with the positions of all databases at one entry of the Raft log. The databases then
-//!    fit together, so that no restored row names a missing file.
-//! 2. A *kept state*, a daily, weekly, monthly or named moment that was copied in order to outlive the lines.
-//! 3. The last upload of each database by itself.
+//! 1. `for_moment` uses the last intact *moment* up to the requested time. A moment is a restore point with the
+//!    positions of all databases at one entry of the Raft log, so that no restored row names a missing file.
+//! 2. `for_kept_state` uses a *kept state* that the cluster is known to have had at that time. That is a daily, weekly,
+//!    monthly or named moment that was copied in order to outlive the lines.
+//! 3. `without_moment` uses the last upload of each database by itself. This fails for a time before the catalog's
+//!    *horizon*, because the lines of that time may have expired.
 //!
-//! That state may be older than the one that the cluster had at the requested time, for example after an outage of the
-//! target. The restore then fails, and the error names the time that can be restored.
+//! In cases 1 and 3, `check_is_current` then makes sure that the state is not outdated. Suppose that the user asks for
+//! 12:30, the last moment is from 12:00, and the target was down from 12:10 to 13:00. The restore then fails with a
+//! [`Shortfall`], the reason why the backup has only an older state, and the error names 12:00 as the time to ask for.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +44,7 @@ pub struct JointPlan {
 
 impl JointPlan {
     /// Plans the needed databases as they were at `at_ms`, or for `None` in their newest common state. Fails with
-    /// [`BackupError::Older`] if the backup has only an earlier state.
+    /// [`BackupError::OnlyOlderState`] if the backup has only an earlier state.
     pub fn new(
         target: &Target,
         catalog: &Catalog,
@@ -58,6 +61,7 @@ impl JointPlan {
             Basis::CoveringKeptState(state) => {
                 return Self::for_kept_state(target, catalog, state, is_needed);
             }
+            // The lines of that time may have expired. The error offers the last kept state before it instead.
             Basis::Lines { earlier_kept_state: Some(state) }
                 if is_before_horizon(catalog, at_ms) =>
             {
@@ -92,7 +96,8 @@ impl JointPlan {
         let shortfall = match candidate.check_freshness(at_ms)? {
             Freshness::Current => None,
             Freshness::Older(shortfall) => Some(shortfall),
-            // The backup does not record how long the state was current.
+            // Each moment says until when the one before it was current. That link is missing, as in the backup of an
+            // old release, so only the lines can show a later state.
             Freshness::Unlinked => self.find_later_state_in_lines(target, catalog, at_ms)?,
         };
         match shortfall {
@@ -145,7 +150,8 @@ impl JointPlan {
             catalog.check_horizon(at_ms)?;
         }
         let joint_plan = Self::one_by_one(target, catalog, at_ms, is_needed)?;
-        // The search may have met unusable moments. The newest of them says which databases the cluster had.
+        // `skipped` has the moments that the search could not use, newest first. If the newest is damaged, nothing says
+        // which databases the cluster had. If the target only lacks some of its states, it names those databases.
         let newest_unusable = search.skipped.first().map(|(_, reason)| reason);
         match newest_unusable {
             Some(SkipReason::Damaged(why)) => Err(BackupError::NoMoment(why.clone())),
@@ -158,6 +164,7 @@ impl JointPlan {
                     None => Ok(joint_plan),
                 }
             }
+            // The search has skipped an incomplete moment without downloading it, or has met no moment at all.
             Some(SkipReason::PartialAndUnread) | None => Ok(joint_plan),
         }
     }

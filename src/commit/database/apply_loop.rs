@@ -1,8 +1,9 @@
 //! The loop that applies other nodes' committed transactions to one database.
 //!
-//! They wait in the queue of the *gate*, the state machine that has the database's locks. [`Database::apply_queued`]
-//! takes one after the other, and hands it to the [`Applier`]. The gate gives out only one at a time, so several loops
-//! do no harm. The loop never waits. It ends when it cannot go on, and is started again:
+//! A [`Database`] has its files in `storage`, and its mutable [`State`] behind a mutex. The transactions wait in the
+//! queue of that state's *gate*, the state machine that has the database's locks. [`Database::apply_queued`] takes one
+//! after the other, and hands it to the [`Applier`], which writes it into the files. The gate gives out only one at a
+//! time, so several loops do no harm. The loop never waits. It ends when it cannot go on, and is started again:
 //!
 //! | Why it ends | What starts it again | Through |
 //! |---|---|---|
@@ -99,7 +100,8 @@ impl Database {
         applied: &Queued,
         deferred: &mut Deferred,
     ) {
-        // This saves the next reader two lock requests.
+        // This moves a free read mark of the wal-index to the new end of the WAL. The next reader then need not move it
+        // itself, which saves two lock requests.
         state.lock_caches.preset_read_mark_at_wal_end(&self.storage, state.gate.locks());
 
         let (incarnation, index) = (applied.incarnation, applied.entry.index);
@@ -117,11 +119,12 @@ impl Database {
     /// Returns true if readers of the tree do not see all entries before `index` yet, and schedules a start of the loop
     /// for when they do. No thread waits meanwhile, because a node may have thousands of databases.
     fn postpone_if_tree_lags(self: &Arc<Self>, index: u64) -> bool {
-        // `lagging` lists the databases whose readers are behind the log. If the tree is not among them, nothing waits.
+        // All databases find the tree through `lagging`, which they share. If this node has no tree, nothing waits.
         let Some(tree) = self.lagging.tree() else { return false };
         if self.name.is_tree() || tree.state.is_visible(index) {
             return false;
         }
+        // If the flag was set already, a start is on its way, and will repeat this check.
         if !self.is_apply_scheduled.swap(true, Ordering::SeqCst) {
             let database = Arc::clone(self);
             self.shared.runtime.spawn(async move {

@@ -1,15 +1,20 @@
 //! Takes the POSIX lock requests of programs from the FUSE mount to the database's gate, and answers them.
 //!
-//! The *gate* is the state machine that has SQLite's lock tables. It grants the write lock only while this node has the
-//! cluster's lock, so its answer may come later, and the request waits in [`Requests`] meanwhile. `EAGAIN` means "busy"
-//! to SQLite.
+//! A [`Database`] is one replicated database on this node. Its [`Storage`] has the files, and its [`State`] is behind a
+//! mutex, which `with_state` holds for a closure. Replies go into `deferred`, which sends them once the mutex is free.
+//! The state has the open FUSE `handles` and the *gate*, the state machine with SQLite's lock tables.
 //!
-//! [`check_request`] refuses some requests before they reach the gate. Above all, only the node that runs a supervised
-//! application, and so has its *grant*, may write that application's databases.
+//! A request goes through these steps:
 //!
-//! A program that has loaded this project's native library keeps its locks between transactions, in a *lock cache*. The
-//! daemon *recalls* such locks, which takes them back, before it handles a request that they could conflict with.
-//! Replies go into `deferred`, which sends them when the database's mutex is released.
+//! 1. [`lock_request`] *recalls* (takes back) the cached locks that could conflict with it. A program that has loaded
+//!    this project's native library keeps its locks between transactions, in a *lock cache*.
+//! 2. [`check_request`] refuses what must not reach the gate. Above all, only the node that runs a supervised
+//!    application, and so has its *grant*, may write that application's databases.
+//! 3. `step_gate` passes the request to the gate. That gives out the write lock only while this node has the cluster's
+//!    lock, so its answer may come later, and the request waits in [`Requests`] meanwhile.
+//! 4. `answer_lock_request` turns the gate's answer into the reply. `EAGAIN` means "busy" to SQLite.
+//!
+//! An unlock skips step 2 and is not queued. For a blocking lock, [`lock_when_free`] repeats all steps.
 //!
 //! # Rules
 //! Programs can also lock ordinary files of the mount, for example so that only one node runs a job. Such a lock is a
@@ -80,9 +85,11 @@ fn check_request(storage: &Storage, state: &State, request: LockRequest) -> Resu
 
 /// Updates the state with what a request shows about its program.
 fn note_request(storage: &Storage, state: &mut State, request: LockRequest) {
-    // If the program goes on with a change of the journal mode, the WAL has to be hidden from the mount again.
+    // While a program changes the journal mode, the mount hides the WAL. Another connection of the same process can
+    // end that by opening the WAL. If the program now goes on to write with its journal, the WAL is hidden again.
     state.suspend_wal_again_for_writer(storage, request);
-    // It may use the shared wal-index, although it has `locking_mode=EXCLUSIVE`.
+    // A writer with `locking_mode=EXCLUSIVE` may keep its wal-index in private memory. A lock on the `-shm` file shows
+    // that it uses the shared wal-index after all.
     exclusive_use::note_shm_lock(state, request);
     // Closing the handle has to release this owner's locks.
     state.handles.note_locker(request);
@@ -112,6 +119,7 @@ impl Database {
     ) {
         let Some((request, reply)) = state.requests.take(id) else { return };
         let errno = match answer {
+            // A reader in a container may first have to show that it sees the directory, see `note_request`.
             Answer::Granted if request.is_to_read() => {
                 return directory_check::answer_reader(self, state, request, reply, deferred);
             }

@@ -2,8 +2,12 @@
 //!
 //! A lock is a row of the *tree*, the replicated SQLite database of all ordinary files, so taking or releasing one is a
 //! commit. A [`Locker`] is one lock owner on one file, as the kernel identifies it, and a [`Holder`] is the process
-//! behind it. Each node also lists the locks of its own programs locally, in `leases.local_locks()`. The node must keep
-//! renewing a *lease* on its rows. If it stops, the other nodes delete the rows, and its locks are *lost*.
+//! behind it. The node must keep renewing a *lease* on its rows. If it stops, the other nodes delete the rows, and its
+//! locks are *lost*.
+//!
+//! [`FileLocks`] reaches both the rows and the lease through `context.leases`. That also has the *local list*,
+//! `local_locks()`, with the locks that this node's programs hold or have lost. A lock leaves that list before its row
+//! is deleted.
 //!
 //! What a program writes stays on its node, in the file's *draft*, until the node *publishes* (commits) that draft. So,
 //! as on NFS, the next holder of a lock finds the work of the previous one only if locking also moves the data:
@@ -142,8 +146,9 @@ impl FileLocks {
         prepared
     }
 
-    /// Two machines cannot share a mapped file as memory. Before a program such as LMDB relies on that, it takes a
-    /// second, non-blocking lock. This refuses that lock if a program on another node had the file first.
+    /// Two machines cannot share a mapped file as memory, but LMDB, for example, uses `lock.mdb` so. It takes a shared
+    /// lock, maps the file, and then registers as a reader with a second, non-blocking lock. This refuses that second
+    /// lock if a program on another node had the shared lock first.
     async fn refuse_use_as_shared_memory(&self, request: LockRequest) -> Result<()> {
         let LockRequest { locker, range, kind, thread, .. } = request;
         let (open_files, notifier) = (&self.context.open_files, &self.context.notifier);
@@ -206,6 +211,7 @@ impl FileLocks {
             Some(holder) if self.context.tree.read(keeps_some).unwrap_or(true) => holder,
             _ => return self.unlock_matching(|other, _| *other == locker, thread).await,
         };
+        // The lock is only reduced, so it stays on the local list. What was written under it is published first.
         self.write_back_and_publish(&[(locker, holder)], thread).await?;
         // The locker's ranges may have changed since the read above, so the transaction checks them again. Its value
         // says whether it has released the range.

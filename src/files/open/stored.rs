@@ -1,8 +1,22 @@
-//! The stored format of a [`DraftState`], the metadata of an open file's unpublished writes.
+//! The stored format of a [`DraftState`]. A *draft* is an open file with the writes that this node has not committed to
+//! the cluster yet, and its state is all that is known of it besides the content.
 //!
 //! The state is saved in the data directory, and read by the next daemon, which may be a later release. So the format,
 //! [`StoredDraft`] in postcard's encoding, is kept apart from the type in memory. Releases have only added fields at
 //! its end, and [`old_formats::draft`] reads the shorter forms.
+//!
+//! [`encode`] and [`decode`] copy most fields, and turn the others into flags and back. Above all, four flags stand for
+//! the draft's [`Stage`]:
+//!
+//! | Stage | Meaning | Flags that are set |
+//! |---|---|---|
+//! | `Live` | The writes become the file's next version. | None |
+//! | `Overdue` | A commit has failed, and is retried. | `is_overdue` |
+//! | `Fenced` | Programs get EIO, and the writes go to `lost+found`. | `is_fenced`, and `is_overdue` after a failure |
+//! | `Nameless` | The file has no name, and nothing is committed. | `is_nameless` |
+//! | `Dead` | Programs get EIO, and nothing is left to keep. | `is_nameless` and `is_fenced` |
+//!
+//! The fourth, `has_found_no_room`, says which [`Failure`] goes with `is_overdue`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,7 +29,8 @@ use super::state::{Change, DraftState, Edits, HandleDetails, Opener, Origin};
 use crate::old_formats;
 use crate::tables::Entry;
 
-/// The version of the format. It is written for later releases, and [`decode`] tells the present ones by their length.
+/// The version of the format. It is written only for later releases. [`decode`] does not look at it, because the
+/// formats so far differ in their length.
 const VERSION: u8 = 2;
 
 /// Encodes a state in the newest format.
@@ -91,7 +106,9 @@ pub fn decode(bytes: &[u8]) -> Option<DraftState> {
 #[derive(Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "it is a stored format")]
 pub struct StoredDraft {
+    /// The file's name and attributes. The size and the modification time include the draft's writes.
     pub entry: Entry,
+    /// The size of the version that was opened.
     pub base_size: u64,
     /// The kind of change. `edits` has its details.
     pub change: Change,

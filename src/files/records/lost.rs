@@ -1,11 +1,16 @@
 //! Saves the content of *lost* records, and remembers the loss so that later syncs can fail.
 //!
-//! A *record* describes one change of the files in the directory of an application that runs on this node. It is lost if
-//! the application's stay on this node, its *epoch*, ends before the record has reached the Raft log.
+//! A *record* describes one change of the files in the directory of an application that runs on this node. The
+//! application's stay on this node is an *epoch*, and a [`SoleWriter`] names the directory and the epoch. Records have
+//! rising numbers. One is lost if its epoch ends before it has reached the Raft log. For example, a program writes
+//! `report.pdf` while the node is cut off, and the cluster then moves the application to another node.
 //!
 //! The next transaction of the *tree*, the replicated database of all ordinary files, handles each [`RecordRun`] of lost
-//! records, which are those of one directory and epoch. It calls [`set_aside_lost`], which changes the tree's
-//! [`Tables`], and then [`OwnRecords::note_loss`], which changes only this node's memory.
+//! records, which are those of one directory and epoch:
+//!
+//! 1. [`set_aside_lost`] changes the tree's [`Tables`]. It stores the content of `report.pdf` in `lost+found`.
+//! 2. [`OwnRecords::note_loss`] changes only this node's memory. [`OwnRecords`] has this node's records that the tree
+//!    lacks, and keeps in `losses` the last [`Loss`] of each directory. The methods at the end answer from that map.
 //!
 //! # Rules
 //!
@@ -25,8 +30,9 @@ use litefs_py_base::applications::is_within;
 /// Stores in `lost+found` the last version of each file that the `lost` records have written, and marks the records as
 /// done with. `owner` owns the directories there. Returns the ids of the files that the records would have created.
 ///
-/// Content is saved only for records with [`Durability::WriteBehind`], whose `close` has returned without waiting for a
-/// quorum. For any other record, the open file still has the content, and saves it by itself.
+/// Content is saved only for records with [`Durability::WriteBehind`]. Their `close` has returned without waiting for a
+/// quorum, so only the record has the content. For any other record, the open file still has it, and saves it by
+/// itself.
 pub fn set_aside_lost(
     tables: &Tables<'_>,
     lost: &RecordRun,
@@ -36,7 +42,8 @@ pub fn set_aside_lost(
     // The last change of each file so far, and the ids of all its pieces (64 KiB each) after that change.
     let mut versions = BTreeMap::<FileId, (NewContent, Vec<PieceId>)>::new();
     for record in &lost.records {
-        // The bytes are one encoded record. The decoder is that for entries of the log, which can have several.
+        // The bytes are one encoded record, so `decode_all`, which is made for whole entries of the log, yields only
+        // one.
         let actions =
             Record::decode_all(&record.bytes)?.into_iter().flat_map(|decoded| decoded.actions);
         for action in actions {
@@ -69,8 +76,8 @@ pub fn set_aside_lost(
             "an application has moved before a file was replicated; the file is set aside"
         );
     }
-    // The tree has a *mark* for each node and directory, and all nodes skip the records up to that number. So these
-    // records are never replayed, and this node drops them.
+    // For each node and directory, the tree has a *mark*, the number up to which all nodes skip the records. Raising it
+    // past the lost records means that they are never replayed, and that this node drops them.
     tables.marks().raise(tables.node(), &lost.writer.directory, lost.last_number())?;
     Ok(created_ids)
 }

@@ -1,8 +1,18 @@
 //! Builds the [`Payload`] of an application (its command, systemd units or Compose project) from the user's settings.
 //!
-//! This checks that the application exists on this machine, and finds its *places*: the directories and files that are
-//! kept in the *application's directory* on the replicated mount, and bind-mounted where the application expects them.
-//! They come from `--replicate` and `--data-at`, from the settings of the units, or from the volumes of the project.
+//! The payload is what the *guard*, the application's supervisor on this machine, starts and stops.
+//! [`Payload::resolve`] checks that the application exists here, and finds its *places*. A place is a directory or file
+//! that is kept in the *application's directory* on the replicated mount (at its `path_on_mount`), and is bind-mounted
+//! where the application expects it (at its `usual_path`, such as `/var/lib/app`). The places come from:
+//!
+//! | The application is | Its places |
+//! |---|---|
+//! | A command | The paths of `--replicate` and `--data-at` |
+//! | Systemd units | The same, and without `--data` the directories that the units' settings name |
+//! | A Compose project | Its replicated volumes |
+//!
+//! `settings.mode` says whether the application was started by hand, added with `app add`, or cloned. Its `policy()`
+//! has the choices that follow from that.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -38,8 +48,9 @@ impl Payload {
                 (PayloadKind::Command(command.clone()), Some(user_of_command(settings)?))
             }
             Workload::Units { units, is_derived } => {
+                // `drop_in` says whether the systemd drop-in that the guard gives each unit survives a reboot.
                 units.all().try_for_each(|unit| unit.check(settings.mode.policy().drop_in))?;
-                // The units' own settings, such as `StateDirectory=`, name places too, unless the user has chosen the directory.
+                // The units' own settings, such as `StateDirectory=`, name places too, unless `--data` was given.
                 if *is_derived {
                     places.extend(derive_places(units, choices, &settings.mount)?);
                     if places.is_empty() && !settings.mode.policy().may_lack_data {
@@ -81,6 +92,7 @@ impl Payload {
 
     /// Builds a payload without a Compose layout, and derives its other fields from the settings.
     fn new(kind: PayloadKind, places: Vec<Place>, user: Option<User>, settings: &Settings) -> Self {
+        // The confinement limits the paths to which the application can write.
         let confinement = match &kind {
             PayloadKind::Command(_) => Confinement::for_command(settings, &places, user.as_ref()),
             PayloadKind::Units(_) => Confinement::for_units(settings, &places, user.as_ref()),
@@ -95,6 +107,7 @@ impl Payload {
             mode: settings.mode.clone(),
             takeover_directory: takeover_directory(settings),
             is_clone: settings.mode.is_clone(),
+            // A cloned service or project runs on this read-only copy of the machine's files.
             sealed_tree: SealedTree::from_settings(settings),
             data: settings.app_directory(),
             compose_layout: None,
@@ -107,8 +120,9 @@ fn names_places(settings: &Settings) -> bool {
     !settings.path_choices.replicate.is_empty() || settings.path_choices.data_at.is_some()
 }
 
-/// An application that `litefs-py app add` has taken over owns its paths on this machine, even while it runs elsewhere.
-/// This is the local directory with their list. The nodes of a `litefs-py dev` cluster share one machine, and have none.
+/// An application that `litefs-py app add` has taken over owns its usual paths on this machine, even while it runs
+/// elsewhere. This returns the local directory with the list of those paths. It is `None` for other applications, and
+/// in a `litefs-py dev` cluster, whose nodes share one machine and its paths.
 fn takeover_directory(settings: &Settings) -> Option<PathBuf> {
     if !settings.mode.policy().replaces_original || settings.shares_machine {
         return None;

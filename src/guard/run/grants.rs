@@ -1,13 +1,20 @@
 //! Serves the grants of one guard, and releases each or passes it on.
 //!
-//! A *guard* supervises one application on one machine. It runs the application only under a *grant*, a permission of
-//! the cluster's leader, whose serial number is its *epoch*. For each grant, a [`Supervisor`] runs the application.
-//! Afterwards one of two things happens:
+//! A [`Guard`] supervises one application on one machine. It runs the application only under a *grant*, a permission of
+//! the cluster's leader, whose serial number is its *epoch*. The guard talks to the leader only through its
+//! `heartbeat`, which keeps sending the present `report`. Each answer is a [`Renewal`], and names an epoch while this
+//! machine has the grant.
 //!
-//! - Normally the guard *releases* the grant, by reporting that it is idle. It does so only when no process of the
-//!   application is left, because the leader may then start the application elsewhere.
+//! For each grant, [`Guard::serve_grants`] lets a [`Supervisor`] run the application. Afterwards one of two things
+//! happens:
+//!
+//! - Normally the guard *releases* the grant, by reporting that it is idle ([`Guard::release`]). It does so only when
+//!   no process of the application is left, because the leader may then start the application elsewhere.
 //! - If the application runs on every machine, and the guard exits only for an update, the grant goes on. The next guard
 //!   in the same process *inherits* it ([`Guard::epoch_for_next_guard`]).
+//!
+//! [`Guard::leave`] tells the leader of an exit. The two `address_held_by_*` methods say whether the guard or the
+//! supervisor removes the application's floating IP address. At most one of them returns it.
 
 use std::sync::Arc;
 
@@ -32,7 +39,8 @@ impl Guard {
         // Why the application has failed here under the last grant. The leader gets this when that grant is released.
         let mut failure = None;
         if let Some(epoch) = inherited_epoch {
-            // The inherited grant fails without a start if the first inspection of this machine finds an obstacle.
+            // A new guard first inspects this machine for *obstacles*, reasons why the application could not start
+            // here. If it finds one, the inherited grant fails without a start.
             self.until_inspected().await;
             failure = match self.reported_obstacle() {
                 Some(obstacle) => Some(obstacle),
@@ -60,8 +68,9 @@ impl Guard {
         self.until_answer(is_new).await?.answer.epoch
     }
 
-    /// Tells the leader whether a firewall here could keep clients from a new release until its first health check.
-    /// Only then can a failed update be rolled back with its data, without losing a client's writes.
+    /// Tells the leader whether a firewall here could keep clients away from an updated application during its *trial*,
+    /// the time until its first health check. Only then can a failed update be rolled back with its data, without
+    /// losing a client's writes.
     fn report_whether_ports_can_close(&self, payload: &Payload) {
         let can_close_ports =
             holding::obstacle_to_trial(&self.settings, payload, payload.mode.observation())
@@ -117,7 +126,8 @@ impl Guard {
     /// Waits for the result of the first inspection of this machine.
     async fn until_inspected(&self) {
         let is_inspected = |report: &GuardReport| {
-            // Besides announcing an exit, the flag `is_leaving` declines grants until the machine is inspected.
+            // A new guard reports `is_leaving` although it does not exit, so that it gets no grant before the machine
+            // is inspected. The inspection then either clears that flag or reports an obstacle.
             let accepts_grants = !report.is_leaving;
             accepts_grants || report.obstacle.is_some()
         };

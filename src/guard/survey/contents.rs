@@ -1,7 +1,12 @@
 //! Judges by its files whether a directory that an application can write has data that a failover would leave behind.
 //!
-//! The [`Survey`] calls [`Survey::classify`] for each such directory. A *derived place* is a directory that is
-//! replicated because a unit's settings name it, such as `StateDirectory`. The first row that applies decides:
+//! A [`Survey`] is one search of the machine's directories for the data of one application. It knows the application's
+//! `processes`, when the oldest of them `started`, its users and groups (`identity`), and the `homes` of those users
+//! that are no system users. Its `derived_places` are the directories that are replicated because a systemd unit's
+//! settings name them, such as `StateDirectory`.
+//!
+//! The survey calls [`Survey::classify`] for each writable directory, and collects the verdicts in [`Undecided`], the
+//! paths that the user has neither replicated nor declared local. The first row that applies decides:
 //!
 //! | The directory | [`Verdict`] |
 //! |---|---|
@@ -11,7 +16,8 @@
 //! | has backups, or only the installed program | `Unneeded` |
 //! | has other files | `Data` |
 //!
-//! Logs, PID files and the paths that the survey skips never count as files.
+//! Only *candidate files* count as files. Those are regular files, apart from logs, PID files and the paths for which
+//! `needs_decision` is false: temporary ones, and those that the survey skips, such as replicated and `--local` paths.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -33,7 +39,8 @@ const INSTALLATION_TIME: Duration = Duration::from_mins(10);
 
 /// What a writable directory holds.
 pub(super) enum Verdict {
-    /// A replicated path is below it. So only these files right in it are data, and each subdirectory needs a verdict.
+    /// A derived place is below it. The directory is not offered as a whole, because the answer `--local` would cover
+    /// that place too. So only these files right in it are data, and each subdirectory needs a verdict of its own.
     ContainsPlace {
         data_files: Vec<PathBuf>,
     },
@@ -103,8 +110,11 @@ impl Survey<'_> {
             && !self.candidate_files_in(home, &is_visible_and_changed).is_empty()
     }
 
-    /// Whether a directory has a file at any depth. In one that is open to all users and not the application's, only the
-    /// application's own files count. For one that runs as root, all count, because root owns files of any program.
+    /// Whether a directory has a file at any depth.
+    ///
+    /// Other programs may have files in a directory that all users can write, and that the application does not own. So
+    /// only the application's own files count there. If the application runs only as root, all files count even there,
+    /// because the owner root does not show which program has made a file.
     pub(super) fn is_nonempty(&self, directory: &Path, metadata: &Metadata) -> bool {
         let is_public = metadata.mode() & OTHERS_WRITE != 0
             && !self.identity.owns(metadata)

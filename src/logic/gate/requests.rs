@@ -1,22 +1,27 @@
 //! Routes the lock requests that applications make on one database, and handles their timeouts and unlocks.
 //!
 //! The mount passes SQLite's `fcntl` locks on the database file and on the wal-index (`Shm`) to the [`Gate`], the state
-//! machine that decides who may use the database. It does no I/O, but pushes answers and other [`Effect`]s onto the
-//! current [`Step`]. `lock` passes the requests that have a special meaning to the modules for those. An ordinary one
-//! is decided here, in `try_or_wait`:
+//! machine that decides whether a local application or the daemon may use the database next. Its `locks` has the lock
+//! tables of both. It does no I/O: a [`Step`] brings the time and the journal mode (`conditions`), and collects the
+//! answers and other [`Effect`]s of one event.
+//!
+//! `lock` passes the requests that have a special meaning to the modules for those. An ordinary one is decided here, in
+//! `try_or_wait`:
 //!
 //! - Without a conflict, it is granted.
 //! - In conflict with another application, it is refused.
 //! - In conflict with one of the daemon's own locks, which are brief, it waits in `awaiting_daemon`.
 //!
-//! A request for the write lock also needs the *cluster lock*, the leader's permission for this node to write. It waits
-//! for that in `awaiting_cluster_lock`, and then gets a [`Hold`], the record of its transaction, which `unlock` ends.
+//! A request for the write lock also needs the *cluster lock*, the leader's permission for this node to write. At most
+//! one request waits for that, in `awaiting_cluster_lock`. It then gets the gate's only `hold`: a [`Hold`] describes
+//! the open write transaction, and `unlock` ends it.
 //!
 //! No request may hang, so a wait normally ends after `lock_wait` with EAGAIN, and SQLite's busy handler does the rest
 //! of the waiting. Each kind of EAGAIN is logged and counted separately: `Taken` if another program is the writer,
 //! `NotInTime` if a wait for the cluster lock has failed, and otherwise `Busy`.
 //!
 //! *Exclusive use* means that one application has a WAL database to itself, as with `locking_mode=EXCLUSIVE`.
+//! `writes_alone` is wider: it also holds for a writer with SQLite's EXCLUSIVE lock and a rollback journal.
 
 use std::time::Duration;
 
@@ -146,8 +151,9 @@ impl Gate {
 
     /// Handles an unlock. Closing a file arrives here too, as `F_UNLCK` of all bytes.
     pub(super) fn unlock(&mut self, request: LockRequest, step: &mut Step<'_>) {
-        // The hold ends first, so that what the writer committed becomes visible before the lock is free. If its
-        // transaction is undecided, the hold is orphaned instead: the daemon takes over the write lock on that file.
+        // The hold ends first, so that what the writer committed becomes visible before the lock is free. But the
+        // writer may go away while the Raft log has still to accept or refuse its transaction. The hold is then
+        // *orphaned*: it stays, and the daemon takes over the write lock until the log has decided.
         let mut file_to_inherit = None;
         if let Some(hold) = self.hold
             && self.releases_write_lock(request, hold)
@@ -156,8 +162,9 @@ impl Gate {
             file_to_inherit = Some(hold.file);
         }
         self.locks.unlock(request);
-        // In WAL mode, SQLite gives up SHARED only when it closes the database. This goes into the statistics by which the
-        // gate decides whether to delay readers.
+        // In WAL mode, SQLite gives up SHARED only when it closes the database. `deferred_transactions` is told of
+        // that. It watches for `BEGIN DEFERRED` transactions that fail with "database is locked", and then delays
+        // readers during commits.
         if request.file == LockFile::Database && !self.locks.holds_shared_lock(request.owner) {
             self.deferred_transactions.note_close(request.owner, step.conditions.now);
         }

@@ -1,21 +1,26 @@
 //! Turns a database back into an ordinary file when a program turns out to use it without SQLite.
 //!
-//! SQLCipher takes SQLite's locks, and then writes a header that is not SQLite's. Turso takes a lock that SQLite never
-//! takes. Such programs need an ordinary file after all. So each lock or write on a database's main file is an [`Event`]
-//! for a pure state machine, [`Form::step`]. Its other input is the database's [`Form`], which says two things:
+//! The mount replicates a database by its transactions, and an ordinary file by its bytes. A file becomes a database
+//! when a program takes SQLite's locks on it. But SQLCipher takes those locks, and then writes a header that is not
+//! SQLite's. Turso takes a lock that SQLite never takes. Such programs need an ordinary file after all.
+//!
+//! So [`life_cycle_event`] makes an [`Event`] of each lock or write on a database's main file, for a pure state
+//! machine, [`Form::step`]. Its other input is the database's [`Form`], which says two things:
 //!
 //! - Whether SQLite uses the database on this node (`database_use`).
 //! - Whether it is an *empty database*: an empty file that SQLite has locked, but not committed to. The other nodes still
 //!   see that file, so it also matters whether their programs use it ([`FileUse`]).
 //!
-//! The handler of the request (a [`Call`]) then carries out the resulting [`Step`]:
+//! [`stays_a_database`] is a quick test for the usual case. Otherwise [`Call::convert_if_needed`] carries out the
+//! resulting [`Step`]. A [`Call`] is one FUSE request that is being handled, and its `tree` has the ordinary files.
 //!
 //! | Step | For example | The request |
 //! |---|---|---|
 //! | `Stay` | SQLite locks or writes | Is passed to the database |
 //! | `ToDatabase` | SQLite begins the first commit of an empty database | Is passed to the database |
-//! | `ToFile` | Another program writes while SQLite is not connected | Runs again on the new file |
+//! | `Wait` | Another conversion is under way | Fails with EAGAIN |
 //! | `Refuse` | Turso locks while SQLite is connected | Fails with EAGAIN |
+//! | `ToFile` | Another program writes while SQLite is not connected | Runs again on the new file ([`reroute`]) |
 
 use std::pin::pin;
 use std::time::Duration;
@@ -110,14 +115,15 @@ impl Call<'_> {
             // The step `ToEmptyDatabase` is only for files, and does not occur here.
             Step::Stay | Step::ToDatabase | Step::ToEmptyDatabase => Ok(Answer::PassToDatabase),
             Step::Wait | Step::Refuse => Err(FileError::refused(libc::EAGAIN, SHARED_USE)),
+            // In both cases, the file takes over the database's content and its open handles.
             Step::ToFile if is_empty_database => {
                 self.revert_empty_database(database, database_use).await?;
                 reroute()
             }
             Step::ToFile => match self.convert_keeping_handles(database).await {
                 Ok(()) => reroute(),
-                // A program on some node has the database open. If the request is a lock, such as Turso's, that has to
-                // look like a conflict.
+                // EBUSY says that a program on some node has the database open. `OtherWriteLock` is a lock that SQLite
+                // never takes, such as Turso's. Its program has to see an ordinary conflict of locks, which is EAGAIN.
                 Err(error) if event == Event::OtherWriteLock && error.errno() == libc::EBUSY => {
                     Err(FileError::refused(libc::EAGAIN, SHARED_USE))
                 }

@@ -23,6 +23,9 @@
 //!
 //! [`RaftNode::set_voters`] also removes the witness from the voters, whenever the voting nodes change.
 //!
+//! [`RaftNode`] is this node's Raft. Its [`Membership`] lists only the nodes in `voters`, and has the witness's id in
+//! `witness`, whether that votes or not. `services.witness` is the link to the witness, and caches its last [`Answer`].
+//!
 //! # Rules
 //! - **The witness votes only beside exactly two voting nodes.** A node that has borrowed the vote gives it back when
 //!   its *partner*, the other voting node, has caught up. With any other number of nodes there would be no such partner.
@@ -118,8 +121,9 @@ impl RaftNode {
     /// Whether neither node could borrow the vote of the witness `voter_id`, with the record in this answer.
     fn is_record_unusable(&self, answer: &Answer, voter_id: NodeId) -> bool {
         let has_other_voter_id = answer.record.voter != Some(voter_id);
-        // Both nodes were restored from older copies, or a copy of a node's machine has reported that floor. The floor of
-        // a witness of an old release, which sends no `recognition`, is not checked.
+        // The floor is beyond this leader's log if both nodes were restored from older copies, or if a copy of a node's
+        // machine has reported it. The floor of a witness of an old release, which sends no `recognition`, is not
+        // checked.
         let is_floor_beyond_log =
             answer.recognition.is_some() && answer.record.floor > self.inner.log.last();
         has_other_voter_id || is_floor_beyond_log

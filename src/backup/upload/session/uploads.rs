@@ -1,18 +1,25 @@
 //! Finds the databases that have to be uploaded, makes a job for each, and enters its result into the *catalog*, the
 //! index of the backup *target* (a bucket or a directory).
 //!
-//! The target stores a database in *lines*, each a full copy with the later changes. The newest is the *live* line. A
+//! An [`UploadSession`] is the state of one Raft leader's backup to one target. It works in *rounds*, about one a
+//! second, and hands the transfers out as [`Job`]s. The target stores a database in *lines*, each a full copy with the
+//! later changes. The newest is the *live* line, and a [`LineWriter`] has the state that is needed to extend it. A
 //! database goes through these steps:
 //!
-//! 1. In each *round*, about every second, [`UploadSession::find_pending`] reads the cluster's committed states into
-//!    `wanted`. A database whose live line lacks that state goes into `pending`.
-//! 2. [`UploadSession::start_upload`] makes a job for it. To extend the live line, the job needs that line's writer,
-//!    which it takes out of `writers`. For a line that the last leader has left (`inherited`), it makes the writer.
-//! 3. [`UploadSession::finish_upload`] takes the writer back, and records how far the line reaches.
+//! 1. [`UploadSession::find_pending`] reads the cluster's committed states into `wanted`. A database whose live line
+//!    lacks that state goes into `pending`.
+//! 2. [`UploadSession::start_upload`] makes a job for it, and moves the line's writer from `writers` into the job. If
+//!    the database is in `inherited`, the last leader has left its line, and the job has to make the writer first.
+//! 3. [`UploadSession::finish_upload`] takes the writer back, and records in `catalog` how far the line reaches. That
+//!    is the copy in memory. Two flags ask the end of the round to write it to the target (`must_write_catalog`), and
+//!    to check that no other leader has taken the target over (`must_check_claim`).
 //!
-//! One database, the *tree*, stores the ordinary files, and refers to *blocks*, the pieces of large files. Its upload
-//! also sends the blocks that a test restore could not read (`damaged_blocks`). If its line lacks blocks that no node
-//! could provide, the tree becomes pending again for each retry (`block_retries`).
+//! One database, the *tree*, stores the ordinary files, and refers to *blocks*, the pieces of large files. Two fields
+//! are only for its uploads:
+//!
+//! - `damaged_blocks` are on the target, but a test restore could not read them. The tree's next line sends them again.
+//! - `block_retries` is for blocks that the line lacks, because no node could provide them. From time to time it issues
+//!   a numbered request for a retry, and the tree counts as not backed up until an upload has answered that request.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -33,8 +40,10 @@ impl UploadSession {
         self.wanted = self.context.cluster.committed();
         self.wanted.databases.retain(|name, _| !settings.excludes(name));
         self.pending.remove_unwanted(|name| self.wanted.databases.contains_key(name));
+        // This closes the lines that are a day old or damaged, and those of deleted or excluded databases.
         self.close_lines(now_ms);
-        // A database that becomes pending in this round was still up to date at the last restore point.
+        // A database that becomes pending in this round was still up to date at the last *moment*, a restore point for
+        // all databases. `last_moment_index` is that moment's entry in the Raft log.
         let backlog = Backlog { index: self.last_moment_index, since: self.round_began };
         for (name, version) in &self.wanted.databases {
             if self.is_backed_up(name, version) {
@@ -43,6 +52,7 @@ impl UploadSession {
                 self.pending.add(name, backlog);
             }
         }
+        // A database with a writer sends only its changes, and such uploads go to the front of the queue.
         self.pending.rebuild_queue(now_ms, |name| self.writers.contains_key(name));
     }
 
@@ -148,6 +158,8 @@ impl UploadSession {
     ) {
         self.catalog.change_line(database, |line| {
             self.must_write_catalog |= line.lacks_blocks != writer.lacks_blocks();
+            // After a leader was lost, its uploads may still arrive. The line then needs a *bridge*, one file that a
+            // restore takes in place of those late uploads.
             self.must_write_catalog |= line.needs_bridge != writer.needs_bridge();
             line.needs_bridge = writer.needs_bridge();
             line.position = writer.stored.position;

@@ -83,7 +83,8 @@ impl ChangeTracker for DatabaseReader {
             match self.store.readers().read_changed(&self.pages, changed, sums.as_deref_mut()) {
                 // `Unpublished` means that the last commit is not visible to readers yet.
                 Err(StoreError::Busy { .. } | StoreError::Unpublished { .. }) => {}
-                // The transaction may be readable a moment before the replicated state has it, so this is retried too.
+                // A transaction of a later term must not be uploaded. But `is_from_own_term` may also fail for a moment
+                // because the transaction is readable before the replicated state has it. So this is retried too.
                 Ok(reading) if !self.is_from_own_term(reading.position().txid) => {
                     if let Some(sums) = &mut sums {
                         sums.clear();

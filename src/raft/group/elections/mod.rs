@@ -16,6 +16,9 @@
 //! A cluster of two nodes has a third voter without data, the *witness*. A node that has lost the other one can borrow
 //! the witness's vote, and win with it. So the timer starts over when that happens.
 //!
+//! Each decision rests on a [`CoreState`], a copy of openraft's state. Its `vote.node` is this node's leader, or the
+//! candidate for which it has voted last, and `silence()` is the time since that vote or the leader's last message.
+//!
 //! None of this bears on safety. An election is an ordinary one, which only a node with an up-to-date log wins, and
 //! reads rely on no lease, so a replaced leader confirms none.
 
@@ -69,8 +72,10 @@ pub struct Elections {
     is_deferred: AtomicBool,
     /// The last leader whose process died, and when this node learned of that.
     dead_leader: watch::Sender<Option<(NodeId, Instant)>>,
-    /// With these two, the [`campaign`] module keeps two candidates from splitting the vote.
+    /// The number of pre-votes that this node has granted to better candidates. If it grows during this node's own
+    /// pre-vote, this node leaves the election to that candidate, so that the two do not split the vote.
     concessions: AtomicU64,
+    /// It is locked for writing during this node's own election, when the node grants no pre-vote.
     candidacy: RwLock<()>,
 }
 
