@@ -1,11 +1,21 @@
 //! Restores an application's data after an update, a rollback or a restore has failed.
 //!
-//! Such an *operation* stops the application, saves its data in the backup or in a local copy, and records that state
-//! in the Raft log as a [`SavedState`]. If the new *release* then fails, [`restore_saved_state`] brings those data
-//! back. What the failed release has written is kept first, as a named restore point in the backup or in a directory
-//! beside the application's.
+//! Such an *operation* replaces the running *release*, one version of the application, by another. It first stops the
+//! application and saves its data, in the backup or in a local copy ([`Before`] says which). A [`SavedState`] has the
+//! checksums of those data, and the number of a Raft log entry at which the application had them.
 //!
-//! This module also names the restore points of releases, and removes them when their releases leave the history.
+//! If the new release fails, it is *taken back*, and [`restore_saved_state`] brings the saved data back. What the failed
+//! release has written is kept first: as a *restore point*, a named state in the backup, or else in a directory beside
+//! the application's.
+//!
+//! This file also names the two kinds of restore point that a release can have:
+//!
+//! | Name | Function | Content |
+//! |---|---|---|
+//! | `failed-APP-ENTRY` | [`failed_point`] | What a release has written before it was taken back |
+//! | `before-APP-RELEASE` | [`point_before`] | The data from before a rolling update, which stops nothing |
+//!
+//! [`forget_expired`] removes them when their release leaves the application's history of releases.
 
 use std::path::Path;
 
@@ -94,8 +104,11 @@ pub(crate) fn forget_expired(
     }
 }
 
-/// Restores the state that an operation has `saved`, apart from the databases that `backup.exclude` leaves out. Both
-/// ways of restoring verify their result. An operation of version 0.5 has recorded only a time, and no `saved` state.
+/// Brings back the data that `operation` has saved. `directory` is the application's, relative to the mount.
+///
+/// The data come from the backup or from the local copy, and the result is verified in both cases. The backup lacks the
+/// databases that the setting `backup.exclude` leaves out, so it does not restore those. `saved` is `None` for an
+/// operation of litefs-py 0.5, which has recorded only the time of its backup.
 pub(crate) fn restore_saved_state(
     context: &AppContext<'_>,
     directory: &str,

@@ -10,7 +10,7 @@
 //!
 //! | Flag | Mode | When |
 //! |---|---|---|
-//! | `has_left_wal_mode` | rollback journal | A program has switched WAL mode off. This lasts across restarts. |
+//! | `wal_left` | rollback journal | A program has switched WAL mode off. This lasts across restarts. |
 //! | `wal_suspended` | rollback journal | A program is in the middle of a switch, in either direction. |
 //! | `wal_shown` | WAL | The mount lists a `-wal` file, which SQLite uses whatever the header says. |
 //!

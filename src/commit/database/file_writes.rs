@@ -10,10 +10,20 @@
 //! write-behind ([`super::write_behind`]), the COMMIT returns before a quorum has it. In a group commit
 //! ([`super::group_commits`]), several transactions share one log entry, and each writer waits for the log later.
 //!
-//! [`super::file_operations`] calls these functions for the FUSE mount, and each answers through its `reply`.
-//! `database.state` is the database's mutex. `with_state` takes it too, and sends the replies in `deferred` when it is
-//! released. The *gate* is the state machine with the locks, and its `hold` describes the holder of the write lock.
-//! `immediate_writes()` has the operations that cannot be a commit point.
+//! [`super::file_operations`] calls these functions for the FUSE mount, and each answers through its `reply`:
+//!
+//! | File | Functions | Can be a commit point |
+//! |---|---|---|
+//! | WAL | [`wal_write`], [`remove_wal`] | Only the write |
+//! | Database file | [`database_write`] | No |
+//! | Rollback journal | [`journal_write`], [`journal_truncate`], [`journal_unlink`] | Yes |
+//!
+//! They use these parts of the [`Database`]:
+//!
+//! - `state` is its mutex. `with_state` takes the mutex too, and sends the replies in `deferred` after releasing it.
+//! - `state.gate` is the state machine with the locks. Its `hold` describes the holder of the write lock.
+//! - `begin_commit` takes a [`Withheld`] operation with its reply, and starts the commit through the log.
+//! - `storage` reads and writes the files, and `immediate_writes()` has the operations that cannot be a commit point.
 
 use std::sync::Arc;
 
@@ -81,7 +91,7 @@ pub fn wal_write(
     });
 }
 
-/// The reply of the withheld write, if this write repeats that one. The caller replaces it with the new reply.
+/// If this write repeats the one that is withheld, returns the stored reply, which the caller replaces with the new one.
 ///
 /// The daemon may answer a withheld write with `EINTR`, so that a killed writer can die. A live one repeats the write.
 fn reply_of_same_withheld_write<'a>(

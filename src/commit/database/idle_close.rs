@@ -4,8 +4,19 @@
 //! is complete on every node. It also closes the daemon's file descriptors, because a node may have thousands of
 //! databases, and releases the cluster-wide write lock. The next use opens the files again.
 //!
-//! The *tree*, the internal database of the mount's directories and ordinary files, is only checkpointed. The daemon
-//! reads it every few seconds, and opening its files writes to the disk.
+//! The steps are methods of [`Database`], which is one database on this node:
+//!
+//! 1. `note_use` stores the time in the [`IdleTimer`]. If no program has a file open, it also schedules a check, and
+//!    the timer is then *armed*.
+//! 2. `on_idle_timer` is that check. It waits again if there was a later use.
+//! 3. `close_now` empties the WAL, closes the files and releases the lock, on a thread that may block.
+//!
+//! The database's mutex guards its [`State`]: the timer (`idle`), the files that programs have open (`handles`), and
+//! the *gate*, the state machine with the locks. The database is *idle* if no file is open and the gate has nothing in
+//! progress. `storage` gives access to the files on disk.
+//!
+//! The *tree*, the internal database of the mount's directories and ordinary files, is only checkpointed, and stays
+//! open. The daemon reads it every few seconds, and opening its files writes to the disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,8 +89,8 @@ impl Database {
             if !state.is_idle() {
                 return;
             }
-            // The gate, the state machine with the database's locks, then releases the cluster-wide write lock.
-            // Idle locks cost the leader time, because it goes through all held locks whenever it grants one.
+            // The gate answers this event by releasing the cluster-wide write lock. Unused locks cost the leader time,
+            // because it goes through all held locks whenever it grants one.
             self.step_gate(state, Event::ClusterLockUnneeded, deferred);
             // If the database could not be closed, the attempt counts as a use, so that another follows after `IDLE_TIME`.
             if !self.is_closing_done() {
@@ -92,6 +103,7 @@ impl Database {
     fn is_closing_done(&self) -> bool {
         if self.storage.name().is_tree() {
             self.storage.store().sizes().is_ok_and(|sizes| {
+                // "Backfilled" is SQLite's word for the frames that a checkpoint has copied into the database file.
                 sizes.frames == sizes.backfilled && sizes.wal <= IDLE_TREE_WAL_BYTES_MAX
             })
         } else {

@@ -1,8 +1,11 @@
 //! A [`Series`] is all incidents of one problem, such as "backup failing" for "s3", as one *receiver* of notifications
 //! knows them. It decides what a message would say about the problem now, which is a [`Topic`].
 //!
-//! An incident has a start and later an end, or is *momentary*, like a failover. For each receiver it goes through the
-//! [`DeliveryState`]s: the message about its start is attempted, then delivered, and then the same for its end.
+//! An incident has a start and later an end, or is *momentary*, like a failover. An [`IncidentEntry`] is an incident with
+//! its [`DeliveryState`] for each receiver: the message about its start is attempted, then delivered, and then the same
+//! for its end. From the first attempt until the end is delivered, the receiver is *owed* the end.
+//!
+//! The caller learns whether it may send from `is_in_flight` and `allows_summary`, and what to send from `topic`.
 //!
 //! A problem that flaps must not cause a flood. So:
 //! - Its repetitions are reported in *summaries*, whose interval grows with each message in a day.
@@ -41,8 +44,8 @@ impl Series<'_> {
         entry.delivery.get(self.receiver_id).copied()
     }
 
-    /// The state of the whole series, which is that of the entry that is owed the most: a message that has to be repeated,
-    /// or else the news of its end, or else nothing.
+    /// The state of the whole series, which is the most urgent state of any entry. An attempted message comes first,
+    /// because it may have to be repeated. Then comes a delivered start, whose end is still owed.
     pub fn delivery_state(&self) -> Option<DeliveryState> {
         self.entries.iter().filter_map(|entry| self.state(entry)).min_by_key(|state| match state {
             DeliveryState::StartAttempted(_) | DeliveryState::EndAttempted(_) => 0,
@@ -109,8 +112,9 @@ impl Series<'_> {
             && !self.allows_summary()
     }
 
-    /// All entries but the old ones that never led to a message, which are no news any more. While the receiver is owed
-    /// the end of the problem, those stay too, because they are repetitions of a problem that it knows of.
+    /// The entries that matter for a message. An old incident that never led to a message is left out, because it is no
+    /// news any more. But all entries count while the receiver is owed the end of the problem, because they are then
+    /// repetitions of a problem that it knows of.
     fn relevant_entries(&self) -> Vec<&IncidentEntry> {
         let is_end_owed = self.is_end_owed();
         let entries = self.entries.iter().copied();

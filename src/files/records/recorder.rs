@@ -12,7 +12,8 @@
 //! 4. The call waits until a quorum has the record. With *write-behind*, a setting of the application, it does not
 //!    wait.
 //!
-//! If no record can be made, the change becomes an ordinary transaction.
+//! If no record can be made, the change becomes an ordinary transaction. [`Recorder::record_or_decline`] takes steps 2
+//! to 4 for a caller that knows the writer, and leaves that transaction to the caller. Both share `reserve_and_record`.
 //!
 //! # Rules
 //!
@@ -70,8 +71,11 @@ struct Recorded<T> {
 
 /// Turns changes into records, one at a time, and reserves their numbers.
 pub struct Recorder {
+    /// Applies a change locally, and makes its record.
     tree: Arc<Tree>,
+    /// Commits ordinary transactions of the tree.
     queue: Arc<CommitQueue>,
+    /// Sends records to the Raft log, and waits until a quorum has them.
     committer: Arc<Committer>,
     /// This mutex is held while a record is made.
     reservations: Mutex<Reservations>,
@@ -129,9 +133,10 @@ impl Recorder {
     ) -> Result<T> {
         let writers: BTreeSet<Option<SoleWriter>> =
             scope.entries.iter().map(|entry| self.writer_of(*entry)).collect();
-        // Entries with different writers lie on both sides of the border of an application's directory. While this guard
-        // lives, `reservations` gives out no numbers to anybody. So `reserve_and_record` below returns `None`, and such a
-        // change always ends in the transaction on the last line.
+        // Entries have different writers if, for example, a rename moves a file out of an application's directory. Such
+        // a change has to be a transaction, and no record may be made until that is decided. While a `Crossing` lives,
+        // `reservations` gives out no numbers to anybody. So `reserve_and_record` below returns `None`, and the change
+        // reaches the transaction on the last line.
         let _crossing = (writers.len() > 1).then(|| Crossing::begin(&self.reservations));
         if let Some(Some(writer)) = writers.first() {
             // The kernel may keep a directory locked during this call, which limits how its wait may end.
@@ -242,8 +247,11 @@ impl Recorder {
         self.tree.record(writer, numbers, (durability, free_bytes_min), &work_if_within)
     }
 
-    /// Returns what a reservation has to match. A transaction that has timed out may still be committed, and conflict with
-    /// a record. So it voids the reservation, and the transaction that makes the next one settles its fate.
+    /// Returns the circumstances that a reservation has to match to be usable.
+    ///
+    /// They include the number of transactions that have timed out. Such a transaction may still be committed, and then
+    /// conflict with a record. So each timeout makes the present reservation unusable. The next reservation is a
+    /// transaction too, and once that is committed, the earlier one has either been committed or will be refused.
     fn reservation_conditions<'a>(
         &self,
         writer: &'a SoleWriter,
@@ -258,9 +266,9 @@ impl Recorder {
 
     /// Makes sure that the writer has enough numbers above `above`, and commits a new reservation otherwise.
     ///
-    /// A reservation also voids any records that this node has forgotten in a power loss, and that may still be on their
-    /// way to the log. For that it raises the tree's *mark* for this node and directory to just below the new numbers. All
-    /// nodes skip the records up to the mark.
+    /// A reservation has a second job. After a power loss, records that this node has forgotten may still be on their way
+    /// to the log. The tree has a *mark* for each node and directory, and all nodes skip the records up to that
+    /// number. The reservation raises the mark to just below the new numbers, which voids the forgotten records.
     async fn reserve(&self, writer: &SoleWriter, above: i64) -> Result<()> {
         if self.reservations.lock().keep_if_usable(self.reservation_conditions(writer, above)) {
             return Ok(());

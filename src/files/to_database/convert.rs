@@ -10,8 +10,12 @@
 //! | Cannot be a database ([`Rejection`]), or has a byte-range lock | `Stay` | It stays an ordinary file |
 //! | Is being converted by somebody else | `Wait` | It is inspected again afterwards |
 //!
-//! During an import, the node holds the *conversion lock*, a file lock that keeps the programs of all nodes away. Only a
-//! second commit drops the parts, so nothing is lost if the node dies in between.
+//! These are methods of [`ToDatabase`], the node's service for such conversions. `convert_if_possible` is the entry
+//! point. It gets the step from `inspect_and_drop_if_empty`, and calls `import_and_drop_parts` for the first row. The
+//! tree is changed by closures that `context.queue` runs in a transaction, and that get its [`Tables`].
+//!
+//! During an import, the node holds the *conversion lock*, a file lock that keeps the programs of all nodes away. The
+//! import commits the database, and only a second commit drops the parts. So nothing is lost if the node dies in between.
 
 use std::sync::Arc;
 
@@ -31,9 +35,10 @@ use litefs_py_logic::life_cycle::{Call, Content, FileUse, Form, Step};
 struct Inspection {
     /// What has to happen to the file before SQLite gets its lock.
     step: Step,
+    /// Why the file cannot be a database, if that is so.
     rejection: Option<Rejection>,
     /// The caller owns the file, and has opened it for writing. Only then may [`drop_parts`] change its permissions, or
-    /// remove a `-pos` file beside it.
+    /// remove an ordinary `NAME-pos` file, whose name the mount needs to show the database's replication position.
     is_writing_owner: bool,
     parts: Arc<Parts>,
 }
@@ -108,7 +113,8 @@ impl ToDatabase {
             }
             // This fails if the file belongs to an application that another node runs.
             this.context.tree.check_entry_writable(tables, file)?;
-            // Some reasons show only during an import, which remembers them for these versions of the parts.
+            // Some reasons for a rejection show only during an import. `last_rejection` remembers the last of them, and
+            // returns it as long as the parts are unchanged, so that the import is not repeated in vain.
             let earlier_rejection =
                 || this.last_rejection.reason_for(&versions_of(&parts)).map(Rejection);
             let rejection = find_rejection(tables, main, &parts, uid, is_open_for_writing)?

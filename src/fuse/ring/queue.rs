@@ -5,8 +5,17 @@
 //! kernel has put the next request into it. Handlers may answer from any thread, by putting the answer into this
 //! queue's *mailbox*.
 //!
-//! Requests that found no available slot wait in the kernel's *backlog*, which only a COMMIT drains. When
-//! [`BacklogProbe`] says so, the thread therefore *prods* the queue: it causes a harmless request, only to commit a slot.
+//! [`Queue::run`] first takes over the slots of a previous daemon. Each *round* of its loop then commits the answers
+//! from the mailbox, adds slots if none is available, submits the commands, and hands new requests to the handler.
+//!
+//! Requests that found no available slot wait in the kernel's *backlog*. The kernel takes one from there only on a
+//! COMMIT, and not on a REGISTER. So if all old slots wait for a lock, the unlock could stay in the backlog for ever.
+//! After registering slots, the thread therefore *prods* the queue: it causes a harmless request, only to have a slot
+//! to commit. [`BacklogProbe`] tracks whether there may be a backlog:
+//!
+//! - `needs_prod`: there may be one, and this round has no COMMIT.
+//! - `is_testing`: there may be one, and this round's COMMITs will show whether there is.
+//! - `end_round` concludes that there is none if a committed slot has stayed available.
 
 use std::collections::HashMap;
 use std::io;

@@ -1,5 +1,8 @@
 //! Finds the options of `docker compose` with which the user has started a project, so that `litefs-py app add` can take
 //! it over as it runs. The labels of the containers have the files and the name. The profiles have to be guessed.
+//!
+//! An [`Invocation`] is a set of those options. [`ProjectContainers::invocation`] starts from the ones that the user has
+//! given, finds the project's containers, reads their labels ([`with_labels_of`]), and guesses ([`profiles_for`]).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

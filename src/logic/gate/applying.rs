@@ -1,22 +1,33 @@
 //! Decides when the daemon may write another node's transaction, or a Raft snapshot, into the files of a database.
 //!
 //! The [`Gate`] is the state machine that lets either a local application or the daemon write to one database. The
-//! daemon takes SQLite's own byte-range locks, so applications see it as one more writer. The gate does no I/O, and
-//! pushes [`Effect`]s for its caller onto the current [`Step`] instead.
+//! daemon takes SQLite's own byte-range locks, so applications see it as one more writer. The gate does no I/O. A handler
+//! gets a [`Step`], the context of the present event, and pushes [`Effect`]s onto it for the caller to carry out.
+//!
+//! This file uses these fields of the gate:
+//!
+//! | Field | Meaning |
+//! |---|---|
+//! | `stage` | `Replaying` the log at startup, `Serving` applications, `Lost` (the files are damaged), or `Deleted` |
+//! | `queue` | The transactions of other nodes that are committed, and not in the files yet |
+//! | `applying` | The one change that the daemon is making to the files, if any |
+//! | `locks` | The byte-range locks of the applications, and of the daemon, which is called the *applier* there |
+//! | `hold` | The open write transaction of a local application, if any |
+//! | `tail` | Local commits at the end of the WAL that the log has not accepted |
+//! | `cluster_lock` | The leader's permission for this node to write the database |
+//! | `incarnation` | Which life of the database's name the files belong to. Each lasts from creation to deletion |
 //!
 //! Another node's transaction takes these steps:
 //!
-//! 1. `enqueue` puts it into the gate's `queue`, and pushes [`Effect::Apply`].
+//! 1. `enqueue` puts it into the `queue`, and pushes [`Effect::Apply`].
 //! 2. The caller calls `begin_to_apply`, which takes the locks and sets `applying`.
 //! 3. The caller writes the pages into the files.
 //! 4. `on_applied` releases the locks, and `after_release` resumes the applications' requests that waited for them.
 //!
-//! At startup, the same steps *replay* the log into the files, up to the entry `until` once the node has fixed that. A
-//! snapshot, or maintenance of the files by the caller, skips the queue, and begins with `lock_for_snapshot` or
-//! `begin_maintenance`. `applying` is set during each single change, so the daemon makes one at a time.
+//! The replay takes the same steps. When the node wants to begin serving, it sets `until` to the replay's last entry.
 //!
-//! The gate's `hold` is the open write transaction of a local application. The *cluster lock* is the leader's permission
-//! for this node to write. An *incarnation* is one life of a database name, from its creation to its deletion.
+//! Two other changes skip the queue, but set `applying` too: a snapshot (from `lock_for_snapshot` to
+//! `on_snapshot_installed`), and the caller's own work on the files (`begin_maintenance`).
 //!
 //! # Rules
 //!
@@ -72,7 +83,7 @@ impl Gate {
         if !self.try_lock_files(mode, self.next_changes_page_size(page_size)) {
             return None;
         }
-        // The entries after the end of the replay wait until `serve` has been called, and need no locks until then.
+        // Entries after `until` wait for the stage `Serving`, so the locks that were just taken are not needed.
         let replay_has_ended =
             matches!(self.stage, LifeStage::Replaying { until: Some(_) }) && self.is_replayed();
         if replay_has_ended {
@@ -154,7 +165,8 @@ impl Gate {
         mode: Mode,
         changes_page_size: bool,
     ) -> SnapshotLock {
-        // A transaction that is being applied may still change the incarnation, so the result is then `Busy`.
+        // Files of another incarnation make the snapshot useless (`Gone`). But a transaction that is being applied may
+        // still change the files' incarnation. In that case `try_lock_files` fails below, and the result is `Busy`.
         let is_other_incarnation =
             self.incarnation.is_some_and(|local| local.conflicts_with(incarnation));
         if self.stage == LifeStage::Deleted || (is_other_incarnation && self.applying.is_none()) {

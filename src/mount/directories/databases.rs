@@ -6,11 +6,17 @@
 //! `flock` locks. A [`Part`] is one of a database's files: the main file, or a *companion* such as `-wal` or the
 //! generated `-pos` ([`Part::Position`]).
 //!
+//! A [`Call`] is one FUSE `request` with what its handler needs: the `tree`, and the mount's `shared` state. There,
+//! `inodes` is the table of the databases that the kernel knows, each a [`KnownDatabase`] under a number called its
+//! *slot*. Such a database is *current* until it is deleted or replaced by a restore.
+//!
 //! [`Call::on_database`] gets each request about a database that may involve the tree, and ends in one of three ways:
 //!
 //! - It answers from the entry beneath, as for `chmod`.
 //! - It turns the database into an ordinary file, as for `open` with `O_TRUNC`, and [`reroute`]s the request to that.
 //! - It returns [`Answer::PassToDatabase`], and the handlers that serve SQLite answer the request.
+//!
+//! [`Call::delete_database`] is separate, and guards the removal of a database against an incomplete `mv`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -65,8 +71,9 @@ impl Call<'_> {
     async fn on_part(&self, database: &KnownDatabase, part: Part) -> Result<Answer> {
         let is_main_file = part == Part::Main;
         if is_main_file && matches!(self.request.operation, Operation::SetLock(_)) {
-            // Each inode has its own page cache, so the kernel must use only one for the main file. A program reads
-            // only after an open or a lock, so those two fail with ESTALE if they come through another inode.
+            // The main file can have two inode numbers: that of the ordinary file that it began as, and one derived from
+            // the slot. Each inode has its own page cache, so the kernel must use only one of them. A program reads only
+            // after an open or a lock, so those two fail with ESTALE if they come through the other inode.
             self.require_main_inode(database).await?;
         }
         // An `fcntl` lock, a write or a truncation may show that the program is not SQLite, and needs an ordinary file.

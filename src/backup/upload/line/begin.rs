@@ -1,10 +1,18 @@
 //! Begins a new *line* for a database: a directory in the backup *target* (a bucket or a directory) with a full copy,
 //! to which later uploads add LTX files with the changes.
 //!
-//! If the full copy of the previous line is still close to the database, the storage duplicates it, and only the pages
-//! that differ are uploaded. Otherwise, the whole database is.
+//! [`LineWriter::begin`] makes the line, and the [`LineWriter`] that holds the state for those later uploads:
 //!
-//! The *tree*, the database with the cluster's ordinary files, also needs its *blocks*, the pieces of large files.
+//! 1. It reads the database with a checksum of each page, and chooses a [`FullCopy`]. If fewer than half of the pages
+//!    differ from the previous line's full copy, that copy is reused. Otherwise, the whole database is uploaded.
+//! 2. It writes the line's first file to the local disk: all pages, or only those that differ from the reused copy.
+//! 3. For the *tree*, the database with the cluster's ordinary files, it uploads the *blocks*, the pieces of large files.
+//!    Blocks that no node can provide are *skipped*.
+//! 4. It uploads the first file. For a new full copy it adds the checksums, with which the next line will compare. A
+//!    reused copy is duplicated within the target instead. If that fails, it begins again with a full upload.
+//!
+//! For example, the previous full copy is at transaction 100, and the database at 140. With reuse, the new line has that
+//! copy (`full_copy_txid` is 100) and one file for 101 to 140. It begins with the state at 140 (`first_txid`).
 
 use std::collections::BTreeSet;
 
@@ -24,9 +32,10 @@ use litefs_py_blocks::BlockId;
 use litefs_py_store::PageSet;
 
 impl LineWriter {
-    /// Uploads the first files of a new line, and returns its writer with its entry for the catalog, the target's index.
-    /// The line has at least the state `wanted`, and a time after `after_ms`. `blocks_to_resend` are sent even if the
-    /// target has them.
+    /// Uploads the first files of a new line. Returns its writer, and its entry for the *catalog*, the target's index.
+    ///
+    /// Fails with `Busy` if this node's database has not reached the state `wanted` yet. The line's time is later than
+    /// `after_ms`, even if the clock is behind. `blocks_to_resend` are sent even if the target has them.
     pub fn begin(
         context: &UploadContext,
         database: &DatabaseName,
@@ -90,6 +99,7 @@ impl LineWriter {
             has_unconfirmed_file: false,
             tracker,
             levels: initial_levels(&line, changed_since_copy),
+            // A bridge is a file that supersedes late uploads of an earlier leader. A new directory gets none of those.
             bridge: None,
             stored: present,
             time_ms,
@@ -98,8 +108,10 @@ impl LineWriter {
     }
 }
 
-/// What the next file of each level of a new line has to contain. Level 0, which gets a file at each upload, is up to
-/// date. The higher levels, which repeat the changes in fewer files, continue from the full copy.
+/// Returns what the next file of each *level* of a new line has to contain. Level 0 gets a file at each upload, and
+/// higher levels repeat the same changes in fewer files.
+///
+/// Level 0 is up to date. The higher levels have no file yet, so they continue from the full copy.
 fn initial_levels(line: &LineInfo, changed_since_copy: PageSet) -> Vec<Level> {
     let mut higher_level = Level::new(line.full_copy_txid, line.began_ms);
     higher_level.changed = changed_since_copy;

@@ -1,11 +1,20 @@
 //! Keeps a new commit or sync from overtaking this node's earlier changes that no quorum has yet.
 //!
-//! Those changes are of two kinds. *Pending commits* are SQLite transactions that have returned before a quorum has them
-//! (write-behind). A *record* describes one change of ordinary files, such as a rename, and is kept in the record store.
-//! Both are sent by the queue of their *epoch*, which is one run of an application on this node.
+//! Those changes are of two kinds:
+//!
+//! - A *pending commit* is a SQLite transaction whose COMMIT has returned before a quorum has it (write-behind).
+//! - A *record* describes one change of ordinary files, such as a rename. The node's *record store* keeps the records,
+//!   and summarises those that no quorum has as one [`UncommittedRecords`] for each run of an application.
+//!
+//! One run of an application on this node is an *epoch*. [`PendingQueues`] has a queue for each epoch, which sends both
+//! kinds to the Raft log. To *flush* changes is to send them at once, and to return a future for the outcome.
 //!
 //! The path of the new change selects what has to go first. If it is in the directory of an application, that
 //! application's changes do. For any other path, all changes of the node do.
+//!
+//! - [`PendingQueues::flush_commits_preceding`] flushes the pending commits that have to go first.
+//! - [`PendingQueues::records_preceding`] lists such records, and [`PendingQueues::flush_records`] flushes them.
+//! - [`PendingQueues::announce_batch_for_commit`] spares a COMMIT that wait, by handing it the records to take along.
 //!
 //! # Rules
 //! - **An application's changes keep their order.** Its pending commits and its records are one ordered history, which
@@ -128,6 +137,7 @@ impl PendingQueues {
     }
 }
 
+/// Whether a COMMIT must not overtake these records. Their `age` counts only records that are not deferrable.
 fn must_precede_commit(records: &UncommittedRecords) -> bool {
     let are_all_deferrable = records.age.is_none();
     !are_all_deferrable

@@ -17,7 +17,11 @@
 //! 3. The instance passes its health check (`Ready`). From the first such instance on, the release is *proven*.
 //! 4. `EndTurn` makes way for the next node.
 //!
-//! The leader's scheduler proposes each [`InstanceStep`], and every node applies it here.
+//! The leader proposes each [`InstanceStep`], and every node applies it with [`Application::apply_instance_step`].
+//! An [`Application`] is the replicated state of one application: its [`Instances`], its `guards`, its failures on each
+//! node, and its `goal`, which says whether it is meant to run. [`Applications`] is the table of all of them, with the
+//! history of each one's releases. Its methods here compare the instances with the *approved* release, the one that the
+//! machines are meant to run.
 //!
 //! The order of all fields and variants in this file is part of the formats of the log and of the state.
 
@@ -209,8 +213,8 @@ impl Applications {
     /// instance of it may start then.
     pub(super) fn unproven_release(&self, name: &str) -> Option<&Release> {
         let proven = self.get(name)?.instances.as_ref()?.proven_release;
-        // The approved release is the one that the machines are meant to run. If its update has ended with `Passed`, an
-        // instance of it has been ready.
+        // A release is proven if its number was reported with `Ready`. It is also proven if its update has ended with
+        // `Passed`, because an instance of it has been ready then.
         let release = self.history(name)?.approved_release()?;
         (release.outcome != ReleaseOutcome::Passed && release.number > proven).then_some(release)
     }

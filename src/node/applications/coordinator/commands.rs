@@ -1,14 +1,19 @@
 //! Carries out operators' commands on the Raft leader.
 //!
-//! - An *action* moves, stops, starts or forgets one application. A move needs a *standby*, which is another machine
-//!   that is ready to run it.
-//! - A *drain* moves all applications off one node.
-//! - An *operation* is an update, a rollback or a restore. Its *worker*, the process that carries it out, holds a lease
-//!   and has each of its steps recorded here.
+//! The [`Coordinator`] forwards requests about applications to the leader. There it runs these three handlers:
 //!
-//! Each handler asks the [`Scheduler`], the leader's state machine, what to change. `with_scheduler` returns its answer
-//! with the Raft term and the state that it saw. A proposed change has no effect if another one has come first, so the
-//! handlers try again, up to [`ROUNDS_MAX`] times. A [`Step`] belongs to an action, an [`OperationStep`] to an operation.
+//! - `handle_action` moves, stops, starts or forgets one application, by committing a [`Step`]. A move needs a
+//!   *standby*, which is another machine that is ready to run the application.
+//! - `handle_drain` marks a node as *drained*, which makes all applications move off it.
+//! - `handle_operation_step` commits one [`OperationStep`] of an *operation*: an update, a rollback or a restore. The
+//!   request comes from the operation's *worker*, the process that carries it out and holds a lease on it.
+//!
+//! The [`Scheduler`] is the leader's state machine that decides where applications run. `with_scheduler` runs a closure
+//! on it, and fails unless this node leads. It returns the closure's result, the Raft term, and the [`Applications`]
+//! that the closure saw, which are the replicated state of all applications.
+//!
+//! A step is based on that state, and has no effect if another change of the application is committed first. The
+//! handler then goes through another *round* with the new state, up to [`ROUNDS_MAX`] times.
 
 use std::time::Duration;
 
@@ -52,6 +57,7 @@ impl Coordinator {
             // Commit it. The applications that have to run on the same machine move together with this one.
             let change = ApplicationChange::Step {
                 name: name.to_owned(),
+                // The last log entry that has changed the application. The step applies only if that is still so.
                 base: application.index,
                 step: step.clone(),
             };
@@ -204,8 +210,11 @@ impl Coordinator {
     }
 }
 
-/// Whether a move or a start has turned the application `before` into `after`, or another change has had the same
-/// result. For other steps it is false, because the next round then finds nothing left to plan.
+/// Whether the application, which was `before` when `step` was planned, is now (`after`) as the step wants it. It does
+/// not matter which change has brought that about.
+///
+/// Only a move and a start are checked. For a stop, the result is false, and the next round of `handle_action` ends
+/// the loop, because `plan` finds nothing left to do.
 fn has_taken_effect(step: &Step, before: &Application, after: &Application) -> bool {
     match *step {
         // A quick move may be over already.

@@ -4,9 +4,15 @@
 //! Only the [`Scheduler`]'s memory has them. A tie holds in both directions, and through other applications, so ties
 //! form *groups*. The other members of an application's group are its *partners*.
 //!
-//! An application runs on the node that has its [`Grant`], the right to run it, so the scheduler consults this file
-//! whenever it gives or moves a grant. A lower `epoch` means an older grant, and the oldest grant of a group decides
-//! where the group runs.
+//! The [`Scheduler`] is the leader's state machine that places applications, from the guards' reports. An application
+//! runs on the node that has its [`Grant`], the right to run it. A lower `epoch` means an older grant, and `is_ready`
+//! says that the application passes its health check and serves clients. `can_run` says that an application runs on a
+//! node, or could move there now. [`Ties::partners`] finds a group, which moves in three cases:
+//!
+//! 1. One application is moved, and its partners go along (`partner_moves`).
+//! 2. The grants are on different nodes. The later ones follow the oldest (`node_to_reunite_group`).
+//! 3. A partner is *blocked*: it cannot run where the group is. The application with the oldest grant then moves to a
+//!    node that suits them (`node_for_blocked_partners`), and the others follow.
 //!
 //! # Rules
 //!
@@ -151,11 +157,12 @@ impl Scheduler {
             })
             .collect();
         let (_, first_blocked) = blocked.first()?;
-        // The application chooses among its standbys, and wants one that is up and has no fault.
+        // The application chooses among its *standbys*, the other nodes that may run it. It wants one whose guard is
+        // available, and reports no *fault*: the machine is not cut off, and its disk works.
         let suits_application =
             |node| !self.has_fault(name, node) && self.is_available(now, name, node);
-        // The blocked partners have to be able to run there. The failures of one of them are enough to keep the group from
-        // moving for ever, because the nodes on which it has failed are skipped.
+        // The blocked partners have to be able to run there. Nodes on which the first of them has failed are skipped.
+        // That alone keeps the group from moving for ever, because each further failure rules out another node.
         let suits_blocked_partners = |node| {
             first_blocked.failures_on(node) == 0
                 && blocked
