@@ -1,11 +1,20 @@
 //! Detects that this node's files of a database have *diverged*: they have transactions that the node's Raft log lacks.
 //!
-//! That can happen if a snapshot has brought the files, and the cluster has later lost the entries behind that snapshot.
-//! The health check calls [`Database::update_divergence`] with the state to which the node's log leads. For each
-//! database, that state has its last log entry, its *position* (transaction number and checksum) and its *incarnation*
-//! (which life of the name it is).
+//! For example, a snapshot brings the files up to entry 100. The cluster then loses the entries from 90 on, and commits
+//! other ones under the same numbers.
 //!
-//! The *gate* is the state machine with the database's locks, and with the queue of entries that the files lack so far.
+//! The health check calls [`Database::update_divergence`] with `log_state`, the state to which the node's log leads.
+//! [`LocalCopy::contradicts`] compares three things that both `log_state` and the files have for a database: its last
+//! log entry, its *position* (transaction number and checksum), and its *incarnation*, which tells apart databases that
+//! had the same name at different times.
+//!
+//! A [`Database`] is one replicated database on this node, and a [`LocalCopy`] a read-only view of it. `store` is the
+//! files on disk, and `storage` the mount's access to the same files. The mutex `state` has:
+//!
+//! - `gate`, the state machine with the database's locks. Its `queue` has the log entries that the files still lack,
+//!   and `is_applying` says that the daemon is changing the files.
+//! - `diverged_head`, the files' position when they were found to have diverged. Programs get EIO for as long as the
+//!   files have that position.
 //!
 //! # Rules
 //! - **Data of another history is detected and not served.** Each node compares its files with its own log, here, and
@@ -28,6 +37,7 @@ impl Database {
         if !contradicts_log && self.state.lock().diverged_head.is_none() {
             return false;
         }
+        // The closure runs under the mutex. `deferred` collects the work that has to wait until that is released.
         self.with_state(|state, deferred| {
             // Files that lag behind the log cannot be compared with it, so the last result stands.
             let lags = state.gate.is_applying() || !state.gate.queue.is_empty();
@@ -36,7 +46,8 @@ impl Database {
             // The position is stored instead of a flag, so the divergence ends by itself when the files are replaced.
             state.diverged_head = is_diverged.then(|| self.store.committed_position());
             if is_diverged {
-                // A reader that keeps its lock between transactions would never ask again, and so never be refused.
+                // Programs are refused when they ask for a lock. A reader that keeps its lock between transactions
+                // would never ask again, so its lock is taken back.
                 self.recall_all_read_locks(state, deferred);
             }
             is_diverged
@@ -73,6 +84,7 @@ impl LocalCopy<'_> {
             // The files merely lag.
             return false;
         }
+        // The files have all of the log's commits of this database, so both must agree.
         in_log.incarnation != files_incarnation || in_log.position != files_position
     }
 }

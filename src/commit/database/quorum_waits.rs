@@ -1,12 +1,25 @@
 //! Finds out whether a quorum is reachable, and waits for the earlier changes that a new one must not overtake.
 //!
-//! Two kinds of changes return to a program before the Raft log has accepted or refused them (their *verdict*). *Pending
-//! commits* are SQLite transactions of an application that has chosen this, which is called write-behind. A *record*
-//! describes one change of ordinary files, such as a rename. A later change first sends them to the log, and waits for
-//! the verdict. In an application's directory, that concerns the pending commits of that directory, and elsewhere all.
+//! These are methods of [`Shared`], the node's connection to the cluster, which all databases share. They use its Raft
+//! `group`, its tokio `runtime`, and `pending`, the queues of the changes that no quorum has yet.
 //!
-//! Calls that would hang during an outage ask about the quorum first. [`Shared::has_recent_quorum`] only looks at the last
-//! answer, and [`Shared::confirm_quorum`] makes a round trip.
+//! Calls that would hang during an outage ask about the quorum first. [`Shared::has_recent_quorum`] only looks at the
+//! last answer, and [`Shared::confirm_quorum`] makes a round trip.
+//!
+//! Two kinds of changes return to a program before their *verdict*, the Raft log's decision to accept or refuse them.
+//! *Pending commits* are SQLite transactions of an application that has chosen to be answered early. A *record*
+//! describes one change of ordinary files, such as a rename. To *flush* either kind is to send it to the log now.
+//!
+//! If a program commits a row and then removes a file, the removal must not reach the log before that commit. So a
+//! change in an application's directory first flushes the pending commits of that directory, and a change elsewhere
+//! flushes all of them.
+//!
+//! | Method | Flushes | Who waits for the verdict |
+//! |---|---|---|
+//! | `start_flush` | Pending commits | Nobody |
+//! | `commit_pending` | Pending commits | The caller |
+//! | `commit_records` | Records | The caller |
+//! | `then_wait_for_pending` | Pending commits | A *proposal*, a new entry for the log, before it is sent |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,8 +53,8 @@ impl Shared {
 
     /// Returns a future that asks whether a quorum answers now, or `None` if one has just answered.
     ///
-    /// The kernel keeps a directory locked while it waits for a call such as `unlink`. Such a call asks this before it
-    /// proposes anything, because it can still fail at once then, and does not block the directory during an outage.
+    /// The kernel keeps a directory locked while it waits for a call such as `unlink`. Such a call makes this check
+    /// before it proposes anything, while it can still fail at once. So it does not block the directory in an outage.
     pub(crate) fn quorum_check_if_needed(self: &Arc<Self>) -> Option<BoxFuture<'static, bool>> {
         if self.contact().is_fresh() {
             return None;
@@ -79,9 +92,9 @@ impl Shared {
         self.while_quorum_answers(committed, timeout).await
     }
 
-    /// Sends these records to the log. Returns true if each is committed, or has gone to `lost+found` because its
-    /// application's grant has ended. False means that the attempt has failed, and is repeated later. It can be awaited
-    /// on any executor.
+    /// Sends these records to the log. Returns true if each is committed, or has gone to `lost+found` because this node
+    /// has lost the right to run its application. False means that the attempt has failed, and is repeated later. It
+    /// can be awaited on any executor.
     ///
     /// # Errors
     /// No quorum answers, or it has not decided in time.

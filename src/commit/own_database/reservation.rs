@@ -1,11 +1,16 @@
 //! Reserves a database's cluster-wide write lock for one transaction of the daemon.
 //!
-//! The lock makes the nodes take turns. The Raft leader gives it to one node at a time, and *recalls* it when another
-//! one waits. The database's *gate*, the state machine with its locks on this node, requests it and gives it back. A
-//! *reservation* tells the gate to put a recall off.
+//! [`OwnDatabases`] is how the daemon itself reads and commits, for example in the *tree*, the internal database of all
+//! ordinary files. Its `catalog` has this node's databases, and `catalog.shared()` the node's view of Raft.
 //!
-//! With the lock, the leader names the log entry of the database's last commit. The node has to catch up with that
-//! entry before it writes.
+//! The lock makes the nodes take turns. The Raft leader gives it to one node at a time, and *recalls* it when another
+//! one waits. On this node, the database's *gate*, a state machine to which `database.step` feeds events, requests the
+//! lock and gives it back. A *reservation* tells the gate to put a recall off. [`OwnDatabases::reserve`] works so:
+//!
+//! 1. The gate asks the leader for the lock.
+//! 2. With the lock, the leader names the log entry of the database's last commit. The node waits until it has applied
+//!    that entry, and its readers see it. If the lock is recalled meanwhile, step 1 is repeated ([`CatchUp`]).
+//! 3. The node reserves the lock, and the caller gets a [`WriteReservation`] to hold while it commits.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,9 +25,9 @@ use litefs_py_logic::gate::{self, ClusterLock};
 /// An index above those of all log entries.
 const ALL_ENTRIES: u64 = u64::MAX;
 
-/// How long this node may keep the write lock for its transaction, even if the leader asks for it back. If this node's
-/// disk hangs, the other nodes cannot change the tree for this long. They renew their file locks through the tree, so
-/// this is far shorter than the lease of those locks.
+/// How long this node may keep the write lock for its transaction, even if the leader has recalled it. If this node's
+/// disk hangs, the other nodes cannot change the tree for this long. Their programs' locks on ordinary files expire
+/// unless they are renewed in the tree, so this is far shorter than the lease of those locks.
 const TURN_MAX: Duration = Duration::from_secs(2);
 
 /// Keeps the cluster's write lock on this node until it is dropped, or [`TURN_MAX`] has passed. It holds the database
@@ -47,6 +52,9 @@ impl Drop for WriteReservation {
 ///
 /// Such a node normally gives the lock back when it is recalled. But a slow node would then be behind every time, and
 /// never commit while the others do. So a node that makes progress may keep the lock while it catches up.
+///
+/// For example, the node gets the lock, lacks entry 10, and loses the lock to a recall. At its next turn it lacks entry
+/// 12, but has reached 10. That is progress, so it reserves the lock until it has 12 too.
 #[derive(Default)]
 struct CatchUp {
     /// The log entry that the node lacked when it had the lock earlier.
@@ -101,13 +109,15 @@ impl OwnDatabases<'_> {
         let mut state = database.state().lock();
         let until = Instant::now() + POLL_INTERVAL;
         loop {
+            // The lock is usable if the present leader knows of it, and it is not recalled, or else is still reserved.
             if let Some(lock) =
                 state.gate.cluster_lock.usable(shared.leadership().term, shared.now())
             {
                 let last_commit_index = lock.index;
                 let applied_index = shared.applied.borrow().index;
-                // The node's log has to be up to date as well as the database. During the installation of a snapshot,
-                // this database can be so while the rest of the node is not.
+                // Two things must be up to date: the node must have applied the log up to the last commit, and the
+                // database's readers must see all entries that it was given. While a snapshot is being installed, the
+                // second can hold without the first.
                 if applied_index >= last_commit_index && state.gate.is_visible_up_to(ALL_ENTRIES) {
                     state.gate.reserve(shared.now() + TURN_MAX);
                     return true;
@@ -119,6 +129,7 @@ impl OwnDatabases<'_> {
                     state.gate.reserve(shared.now() + TURN_MAX);
                 }
             }
+            // Release the mutex until the gate has handled its next event.
             let has_stepped = database.state().wait_for_step(&mut state, until);
             if !has_stepped || state.gate.cluster_lock == ClusterLock::None {
                 return false;

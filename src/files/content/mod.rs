@@ -1,7 +1,8 @@
 //! Answers the FUSE calls on open ordinary files: open, read, write, truncate, fsync, flush and release.
 //!
-//! Each open version of a file, an *instance*, has a [`Draft`]: the version that was opened, and what programs on this
-//! node have written since. A typical file goes through these calls:
+//! A file can be open in several versions at once, each with its own inode in the kernel. Such an *instance* has a
+//! [`Draft`]: the version that was opened, and what programs on this node have written since. `context.open_files` has
+//! the drafts, and `context.leases` the programs' file locks. A typical file goes through these calls:
 //!
 //! 1. [`FileContent::open`] registers the handle. The first one loads the version from the *tree*, the replicated
 //!    SQLite database of all ordinary files.
@@ -9,11 +10,14 @@
 //! 3. [`FileContent::flush`] (`close`) and [`FileContent::sync`] *publish* the draft: they commit it to a quorum as the
 //!    file's next version. [`FileContent::release`] publishes what is left, and removes the handle ([`closing`]).
 //!
-//! This file has the calls that open and read. Content is addressed in *pieces* of 64 KiB. Those of large files lie in
-//! *blocks*, immutable files of up to 4 MiB, which this node may first have to fetch from another one.
+//! This file has `open`, `read` and `seek`, and answers two questions of the mount: whether an instance is outdated
+//! ([`FileContent::is_superseded`]), and whether its `close` needs a request ([`FileContent::may_skip_flush`]).
+//!
+//! Content is addressed in *pieces* of 64 KiB. Those of large files lie in *blocks*, immutable files of up to 4 MiB,
+//! which this node may first have to fetch from another one.
 //!
 //! A draft that must not be published, for example because its program has lost a file lock, is *fenced*, and its calls
-//! fail with EIO. Only the node that runs an application has the *grant* to write its directory. Others get EROFS.
+//! fail with EIO. Only the node that runs an application may write its directory. Others get EROFS.
 
 mod closing;
 mod descriptors;
@@ -118,10 +122,13 @@ impl FileContent {
 
     /// Whether the kernel may omit the FLUSH at each `close` of a read-only handle of this file.
     ///
-    /// For such a handle, a FLUSH only has to release the process's `fcntl` locks, so it is skipped if the file has no
-    /// lock now. A lock that the program takes later ends only with the RELEASE, which the kernel sends after `close`
-    /// has returned. A conflicting request on this node waits for that RELEASE. One on another node could not, so no
-    /// other node must be able to write in the file's directory.
+    /// For such a handle, a FLUSH only has to release the process's `fcntl` locks. Without it, a lock that the program
+    /// takes later ends only with the RELEASE, which the kernel sends after `close` has returned. So all this must hold:
+    ///
+    /// 1. The file cannot be a database.
+    /// 2. No other node can write in the file's directory. A conflicting request for the lock on this node waits for
+    ///    the RELEASE, but a request on another node could not.
+    /// 3. The file has no lock now.
     ///
     /// `may_be_sqlite` says that the file was opened with flags like SQLite's.
     pub fn may_skip_flush(&self, file: FileId, may_be_sqlite: bool) -> bool {
@@ -138,8 +145,9 @@ impl FileContent {
         let open = self.context.leases.unfenced_file(instance)?;
         let len = u64::from(len);
         let mut fetched = Vec::new();
-        // If another node's changes were merged into the draft, a write over them could rest on outdated bytes, and is
-        // refused until a program has read them. This read allows such writes in its range.
+        // `unread_changes` are the bytes that were merged into the draft from another node's version. A write over them
+        // is refused, because the program may have computed it from the older bytes. Once the program has read them,
+        // as it does here, it may overwrite them.
         open.draft.lock().unread_changes.forget(&(offset..offset.saturating_add(len)));
         // The leader moves pieces into blocks in the background ("packing"), and the old pieces then expire. If one is
         // gone, the draft switches to the block, and the read is tried once more.
@@ -160,6 +168,7 @@ impl FileContent {
             };
             match read {
                 Err(FileError::PieceGone) if std::mem::take(&mut may_follow_packing) => {
+                    // This lock keeps writes and publishing away while the draft switches.
                     let writer = open.writer.lock().await;
                     follow_packing(&self.context.tree, &writer, &open)?;
                 }
@@ -180,7 +189,7 @@ impl FileContent {
             draft.state.may_be_mapped() && draft.pieces.contains(&HOLE)
         };
         if may_have_filled_holes {
-            // Only the kernel has what programs have just stored through a mapping. Dropping its cache writes that
+            // What programs have just stored through `mmap` is only in the kernel's cache. Dropping that cache writes it
             // back, so that a program like `cp` does not skip the new data as a hole.
             self.context.notifier.drop_cache(&open).await?;
         }

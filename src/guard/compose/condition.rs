@@ -1,8 +1,9 @@
 //! Combines the health of a Compose project's containers into one [`Condition`].
 //!
-//! The *guard*, the process that supervises the project, calls [`Project::condition`] at each health check.
-//! [`Project::container_condition`] says whether one container works. This file decides what a failure means for the
-//! project, and returns the worst result. From the best to the worst:
+//! A [`Project`] is a Compose project under the control of a *guard*, the process that supervises it. The guard calls
+//! [`Project::condition`] at each health check. That goes through the services (`service_condition`), asks whether each
+//! container works ([`Project::container_condition`]), decides what a failure means for the project
+//! (`effect_of_failure`), and returns the worst result. From the best to the worst:
 //!
 //! | Condition | Meaning |
 //! |---|---|
@@ -13,7 +14,9 @@
 //! | `Down` | Clients are not served. This eventually moves the application to another machine. |
 //! | `Stopped` | Somebody has stopped or paused a container, as a backup does. |
 //!
-//! If `litefs-py app add` has taken over a running project, it has noted the ports of each service ([`Observed`]).
+//! A project is *observed* if `litefs-py app add` has taken it over while it ran, and has noted the ports on which each
+//! service listened ([`Observed`]). The [`ConditionQuery`] has the circumstances of the check: whether this is a trial
+//! (`stage`), and when the guard has started the project (`started_ms`).
 //!
 //! # Rules
 //!
@@ -44,6 +47,7 @@ impl Project {
             Err(_) if has_no_process => return nothing_runs(),
             Err(error) => return Condition::Unknown(error.to_string()),
         };
+        // Only those containers count that were created with the guard's additional Compose file, the override.
         containers.0.retain(Container::has_override);
         let listening = self.listening_ports(&containers, observed);
 
@@ -104,8 +108,9 @@ impl Project {
         worst
     }
 
-    /// The ports on which each service listens. It is empty if no port is expected. The search skips the kernel's range
-    /// of ephemeral ports, except for the expected numbers.
+    /// The ports on which each service listens. The search skips the kernel's range of ephemeral ports, except for the
+    /// *expected* numbers: the observed ones, and `client_ports`, to which the guard forwards clients. There is no
+    /// search if the project is not observed and no number is expected.
     fn listening_ports(
         &self,
         containers: &ProjectContainers,
@@ -128,12 +133,13 @@ fn effect_of_failure(
     observed: Option<&Observed>,
     query: ConditionQuery,
 ) -> Condition {
-    // A container that Compose has not replaced or started yet still shows how the previous release has ended.
+    // A container from before this start does not count as on trial. Compose has not replaced or started it yet, so it
+    // still shows how the previous release has ended.
     let is_on_trial = query.stage == Stage::Trial && container.has_started_since(query.started_ms);
     if container.restarts_always() && serves_no_clients(container.service(), observed) {
         Condition::Degraded(why)
     } else if is_on_trial && container.state.status == "exited" {
-        // There is no count of restarts, because it stays exited.
+        // The first value is the number of restarts. Docker has left this container exited, so there is none to report.
         Condition::Crashed(None, why)
     } else if is_on_trial && container.restart_count > 0 {
         Condition::Crashed(Some(container.restart_count), why)

@@ -135,6 +135,8 @@ pub fn header(bytes: &[u8]) {
 /// Returns the seed for [`header`].
 pub fn header_seeds() -> Vec<Vec<u8>> {
     let mut bytes = database_header::MAGIC.to_vec();
+    // Bytes 16 to 31 of the header: a page size of 4096, WAL mode (2, 2), no reserved bytes, the three fixed payload
+    // fractions, a change counter of 1, and 5 pages.
     bytes.extend([16, 0, 2, 2, 0, 64, 32, 32, 0, 0, 0, 1, 0, 0, 0, 5]);
     bytes.resize(database_header::SIZE, 0);
     vec![bytes]
@@ -217,6 +219,7 @@ pub fn index(bytes: &[u8]) {
         && let Some(next) = header.max_frame.checked_add(1)
         && wal_index::append(&memory, next, &[3, 3, 9]).is_ok()
     {
+        // The arguments are the last frame to search, the page, and the first frame to search.
         assert_eq!(wal_index::lookup(&memory, next + 2, 3, next), Ok(Some(next + 1)));
         assert_eq!(wal_index::write_header(&memory, &header), Ok(()));
         assert_eq!(wal_index::read_header(&memory), Ok(header));

@@ -4,15 +4,18 @@
 //! gate* in its *guard*, the process that supervises it and forwards its clients. The gate holds each answer to a client
 //! until the changes before it are *settled*, which means committed on a quorum.
 //!
-//! The node keeps a queue of numbered changes for each *epoch*, which is one grant to run the application. The steps
-//! are:
+//! An application runs on this node under a *grant* from the Raft log, and the grant's number is its *epoch*. For each
+//! epoch, the node keeps a queue of the application's numbered changes. The steps are:
 //!
-//! 1. Before the application starts, [`WriteBehind::create_counters`] creates a *counted* queue: one with a file that
-//!    shares its counters with the guard. The file has a random id, the *gate id*.
+//! 1. Before the application starts, [`WriteBehind::create_counters`] gives the queue a file that the guard maps into
+//!    its memory. From the counters in it, the guard sees which changes are made and which are settled. The file has a
+//!    random id, the *gate id*, which is `counters_id` in the queue and `output_gate` in the guard's messages.
 //! 2. When the guard reports that it uses that file, [`WriteBehind::apply_report`] turns write-behind on.
 //! 3. If an answer has to wait, the guard calls [`WriteBehind::settle`] with a *mark*, the number of the last change
 //!    before the answer.
 //! 4. When the application has stopped, [`WriteBehind::settle_epoch`] waits for its last changes.
+//!
+//! `queue_with_write_behind` finds only a queue that counts its changes, which it does from step 1 on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +35,9 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Connects the guards' output gates to the pending changes of the write path.
 pub struct WriteBehind {
+    /// The node's SQLite databases. Their shared state has the queues.
     pub databases: Arc<AllDatabases>,
+    /// The node's ordinary files.
     pub files: Arc<Files>,
 }
 
@@ -71,8 +76,8 @@ impl WriteBehind {
         };
         let gated_queue = queue
             .filter(|queue| queue.counters_id().is_some_and(|id| Some(id) == report.output_gate));
-        // This concerns the changes of ordinary files. SQLite's commits return early only with `--write-behind=all`, for
-        // which the guard sets `commits_behind`.
+        // This call concerns only the changes of ordinary files. SQLite's commits return early only with
+        // `--write-behind=all`, for which the guard sets `commits_behind`.
         self.files.set_write_behind(&report.options.directory, gated_queue.is_some());
         if report.commits_behind
             && let Some(queue) = gated_queue
@@ -93,8 +98,9 @@ impl WriteBehind {
         let Some(queue) = self.pending().queue_with_write_behind(epoch) else { return Ok(()) };
         let last_change = queue.made();
         match timeout(SETTLE_TIMEOUT, queue.settle(last_change)).await {
-            // After these two errors, waiting would not help, and the answers that depend on the changes never pass the
-            // gate. `Unpublished` means that a file's writes cannot be stored. They go to `lost+found` later.
+            // Waiting would not help after these two errors, and the answers that depend on the changes never pass the
+            // gate. `Lost` means that the grant has ended. `Unpublished` means that the writes to an open file cannot be
+            // stored. Those go to `lost+found` later.
             Ok(Ok(_) | Err(Unsettled::Lost | Unsettled::Unpublished)) => Ok(()),
             _ => Err(unavailable(&Unsettled::NotYet)),
         }
@@ -107,7 +113,8 @@ impl WriteBehind {
         let lost = || ApplicationError::Refused(Unsettled::Lost.to_string());
         let queue = match self.pending().queue_with_write_behind(epoch) {
             Some(queue) => queue,
-            // The grant is valid, but this daemon has found no file of counters for it: that was removed while the guard used it.
+            // The grant is valid, but the file of counters was removed while the guard used it, so this daemon has not
+            // found it. From now on the queue counts in memory, and has no gate id.
             None if self.pending().is_granted(epoch) => {
                 self.pending().begin_counting_in_memory(epoch)
             }
@@ -119,8 +126,9 @@ impl WriteBehind {
             if queue.counters_id() == Some(gate_id) {
                 return queue.settle(mark).await;
             }
-            // The guard's mark comes from a removed file, and means nothing in this queue. But the changes that it
-            // stands for were all made before now, so waiting for all changes covers them.
+            // The gate ids differ, so the guard has read its mark from a removed file, and the number means nothing in
+            // this queue. But the changes that the mark stands for were all made before now. So waiting for all changes
+            // covers them.
             queue.settle_all().await.map(|()| mark)
         };
         match timeout(SETTLE_TIMEOUT, settled).await {

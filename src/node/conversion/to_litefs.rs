@@ -1,12 +1,16 @@
-//! Converts the data directory of a node with the embedded engine into one of LiteFS.
+//! Converts the data directory of a stopped node from the *embedded engine*, which replicates databases through the Raft
+//! log, into a data directory of LiteFS. `from` and `into` are those two directories.
 //!
 //! ```text
 //! from/dbs/NUMBER/   ->   into/dbs/NAME/   one for each database; built in into/dbs.converting
 //! from/raft/              (only read, to check that each database has applied the whole log)
 //! ```
 //!
-//! If the node is already configured for LiteFS, its own `data_dir` is prepared too, as a third directory. It gets a new
-//! Raft group without databases, which holds the lease of LiteFS's primary.
+//! With LiteFS, a node needs Raft only for the lease of LiteFS's primary, in a new *lease group* without databases. If
+//! the node's `config` already names LiteFS, [`convert`] prepares a third directory for that group, `config.data_dir`:
+//!
+//! - The *founder*, the node with `bootstrap` in its configuration, gets the group's first log in `data_dir/raft`.
+//! - Each other node is a *newcomer*. It gets only a marker file, which its first start removes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -30,6 +34,7 @@ use litefs_py_store::StoppedDatabase;
 fn check_directories(conversion: &Conversion<'_>) -> Result<(), ConvertError> {
     let Conversion { from, into, config, .. } = conversion;
     check_apart(from, into)?;
+    // Apart from a file `lock`, `into` must be empty. What an interrupted conversion has left there is removed.
     make_room_in(into, &["lock"])?;
     if config.engine == EngineKind::Litefs && config.data_dir.join("raft").exists() {
         // The node would refuse to start, because its log is that of the embedded engine.
@@ -86,7 +91,7 @@ pub(super) fn convert(conversion: &Conversion<'_>) -> Result<Converted, ConvertE
     Ok(Converted { from: from.clone(), into: into.clone(), role: None, databases: converted })
 }
 
-/// Returns `None` if the node is not configured for LiteFS, and so belongs to no such group.
+/// Returns `None` if the node is not configured for LiteFS, and so belongs to no lease group.
 fn role_in_lease_group(config: &Config) -> Option<GroupRole> {
     match config.engine {
         EngineKind::Litefs if config.bootstrap => Some(GroupRole::Founder),
@@ -119,7 +124,8 @@ fn enter_lease_group(config: &Config, role: GroupRole, new_log: &Path) -> Result
 /// Opens the databases of a stopped node. Each must be at the position that the log says. The internal database of the
 /// ordinary files is left out.
 fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<SourceDatabase>, ConvertError> {
-    // Reading the log may repair it, so a temporary copy is read.
+    // `inspect_survivor` reads a stopped node's log, and returns the position (transaction number and checksum) of each
+    // database. Reading may repair the log, and `from` must not change, so it reads a temporary copy in `scratch`.
     let copied = copy_log(&from.join("raft"), scratch).map_err(io_error("copy", from));
     let log_content = copied.and_then(|()| Ok(inspect_survivor(scratch, Arc::new(NoStagedFiles))?));
     // The copy is removed before an error in `log_content` is returned.
@@ -140,6 +146,7 @@ fn embedded_sources(from: &Path, scratch: &Path) -> Result<Vec<SourceDatabase>, 
             |file: String| ConvertError::Behind { name: name.clone(), log: in_log.position, file };
         let stopped = files.remove(&name).ok_or_else(|| behind("no position at all".into()))?;
         let metadata = &stopped.metadata;
+        // The incarnation tells apart databases that had the same name at different times.
         if metadata.incarnation != Some(in_log.incarnation) || metadata.position != in_log.position
         {
             return Err(behind(metadata.position.to_string()));

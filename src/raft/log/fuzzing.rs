@@ -216,6 +216,8 @@ pub fn logs() -> Vec<Vec<u8>> {
     let vote = encode_body(&WireVote { term: 3, node: 1, committed: true });
     let mut voted = vec![1, vote.len() as u8];
     voted.extend(vote);
+    // These are operations of two bytes each: the entries 1 to 3, a purge up to 1, a new segment, the entry 4, a
+    // truncation, and a damaged byte.
     let entries = [8, 1, 8, 2, 8, 3, 28, 1, 15, 0, 8, 4, 12, 3, 14, 70];
     vec![[&voted[..], &entries].concat(), entries.to_vec()]
 }

@@ -9,8 +9,16 @@
 //! [`WitnessLink`] carries the requests to the witness. The rules in those modules keep the two nodes from both working
 //! alone, and a restored image or a *clone* (a running copy of a node's machine) from leading.
 //!
-//! This file reports the state of the witness to the other crates. The witness has two kinds of ids. Its *registration
-//! id* is fixed when the operator adds it. Its *voter id* (`membership.witness`) is new each time that it is made a voter.
+//! This file adds the methods by which other crates ask [`RaftNode`], this node's handle of the Raft group, about the
+//! witness. They read `services.witness`, the link, which keeps the witness's last [`Answer`], and
+//! `services.witness_proxy`, which has a `borrowed_voter_id` only while this node casts the witness's vote.
+//!
+//! An answer has the record, and a [`Recognition`], the witness's judgement of whether the asking process is the real
+//! node or a clone. The record has the `holder`, the witness's `voter` id, and a committed entry that the log of a
+//! borrower must reach. A node whose log is shorter is refused as `Behind`.
+//!
+//! The witness has two kinds of ids. Its *registration id* is fixed when the operator adds it, and tells whose witness
+//! it is. Its *voter id* (`membership.witness`) is its id in Raft, and is new each time that it is made a voter.
 
 mod contact;
 mod identity;
@@ -127,15 +135,16 @@ impl RaftNode {
         self.loan_refusal(answer, borrowable_vote?).map(|why| why.to_string())
     }
 
-    /// Why the witness would refuse this node, even if nobody held the vote. There are two sources of refusals.
+    /// Why the witness would refuse this node, even if nobody held the vote.
     fn loan_refusal(&self, answer: &Answer, voter_id: NodeId) -> Option<LoanRefusal> {
-        // The first is the `recognition`, in which the witness says whether it takes this process for the real node. Its
-        // `Behind` may be outdated, because the log grows. The second, the record, is checked against the present log.
+        // The witness may not take this process for the real node. A `Behind` is ignored here, because the log may have
+        // grown since the answer.
         if let Some(Err(refusal)) = answer.recognition.map(Recognition::check_may_borrow)
             && refusal != LoanRefusal::Behind
         {
             return Some(refusal);
         }
+        // The record is checked against the present end of the log, which gives an up-to-date `Behind`.
         match answer.record.may_lend(voter_id, self.inner.id, self.inner.log.last()) {
             // A loan to the partner is normal, and is reported as the holder.
             Ok(()) | Err(LoanRefusal::Held(_)) => None,

@@ -3,6 +3,9 @@
 //! A node never deletes a database that is damaged, or that the cluster's version of it is about to overwrite, so that
 //! the operator can still export it. Each database gets a subdirectory with its files, its metadata file `record` and
 //! the reason in `why`.
+//!
+//! [`Store`] has all databases of this node. Its `dbs` and `aside` are the paths of those two directories, and `slots`
+//! maps the number of each slot to its database.
 
 use std::fs;
 use std::path::{Path, PathBuf};

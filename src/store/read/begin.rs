@@ -3,12 +3,23 @@
 //! The daemon reads pages without SQLite, but takes the same locks as an SQLite reader, in its table of the locks on
 //! the FUSE mount. The result is a [`ReadPoint`], which holds the locks and says where each page is.
 //!
+//! A [`ReadContext`] borrows the parts of one database that a read needs: its open files (`handles`), its `wal`, the
+//! lock table (`services.locks()`), and `location`, which makes errors that name the database. `history.state()` locks
+//! and returns the checksum of each page, and the `head`, `visible` and `tail` that are explained below.
+//!
 //! A reader sees the *head*, the last transaction that the Raft log has committed. That has two consequences:
 //!
-//! - A local writer may not have *published* the head yet, by adding it to the wal-index. A read with locks then fails
-//!   with `Unpublished`.
-//! - The WAL may end with a *tail* of commits that the Raft log has not accepted yet. The reader stops before those, so
-//!   that no copy has a state that the Raft log may never have.
+//! - A local writer may not have *published* the head yet, by adding it to the wal-index. `visible`, the last published
+//!   transaction, is then older than the head, and a read with locks fails with `Unpublished`.
+//! - The WAL may end with a *tail* of commits that the Raft log has not accepted yet. The reader stops at the frame
+//!   before those, `tail.base_frame`, so that no copy has a state that the Raft log may never have.
+//!
+//! For example, the WAL has 12 frames, of which 11 and 12 are the tail, and a checkpoint has copied 4 into the database
+//! file (`backfill`). The reader locks a read mark at frame 10, and takes each page from the frames 5 to 10, or else
+//! from the file.
+//!
+//! [`ReadContext::begin_read`] takes the locks in either journal mode. [`ReadContext::begin_unlocked_read`] takes none,
+//! so that a long read does not block a writer with a rollback journal.
 
 use super::point::{FrameRange, PageLocations, ReadPoint};
 use super::reader::{ATTEMPTS, ReadContext};
@@ -147,8 +158,8 @@ impl ReadContext<'_> {
     /// page with the checksums that this returns.
     pub(crate) fn begin_unlocked_read(&self) -> Result<(ReadPoint, Vec<u64>), StoreError> {
         let files = self.handles.files()?;
-        // No local COMMIT may be half written into the file while this reader signs up for those pages. `overlay` is what
-        // writes such commits.
+        // `overlay` writes the commits of local programs into the file. It is paused, so that no commit is half written
+        // at the moment from which the overwritten pages are saved.
         let _no_commit = self.overlay.pause();
         let (state, old_pages) = self.history.state_with_old_pages();
         let head = state.head;
@@ -198,8 +209,9 @@ fn is_last_committed_frame(
     view: &ShmView,
 ) -> bool {
     match tail {
-        // The tail has to follow `end`, in a WAL that was not restarted since. If the tail begins the WAL, no frame is
-        // read, and the salts do not matter.
+        // The tail has to follow `end`, in a WAL that was not restarted since. A restart changes the salts, so those of
+        // the tail's last frame (`tip`) must be the header's. If the tail begins the WAL, no frame is read, and the
+        // salts do not matter.
         Some(tail) => {
             tail.base_frame == end && (end == 0 || tail.tip.salts == header_at_start.salts)
         }

@@ -3,6 +3,9 @@
 //! The files that containers mount but only read, such as `nginx.conf`, are called *frozen*: an edit reaches the
 //! containers only with `app update`. Others, such as `compose.yaml` and the build contexts, are stored so that any
 //! machine can make updates. Directories with data, the *places*, are left out, because they are replicated instead.
+//!
+//! [`ProjectFiles::choose`] classifies the paths, and [`ProjectFiles::write_archive`] packs them into the [`Store`], the
+//! directory on the replicated mount that has the application's definitions.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -6,14 +6,20 @@
 //! 2. The *moments*, the restore points with the positions of all databases.
 //! 3. The *head*, which names the newest moment, so that a restore notices if that moment is missing.
 //!
-//! [`UploadSession::write_catalog_and_moments`] runs when the uploads of a *round* have ended, about every second. The
-//! rest of the session tells it what is needed by three flags:
+//! An [`UploadSession`] is the state of one leader's backup to one target. It works in *rounds*, about one a second. A
+//! round reads the cluster's committed state (`wanted`), uploads the databases of which the target lacks that state
+//! (`pending`), and takes a moment, which waits in `moments` for those uploads. When they have ended,
+//! [`UploadSession::write_catalog_and_moments`] runs. The rest of the session tells it what is needed by three flags:
 //!
 //! | Flag                 | Set when                                           | Effect                                |
 //! |----------------------|----------------------------------------------------|---------------------------------------|
 //! | `must_write_catalog` | the catalog has a change that restores need        | The catalog is written.               |
 //! | `must_check_claim`   | an upload has ended, or somebody begins to wait    | The claim in the target is checked.   |
 //! | `is_awaited`         | somebody waits, as `litefs-py backup now` does     | The head is written without delay.    |
+//!
+//! A moment is *complete* if the target has every database as of that moment. Moments expire, except those that
+//! `retention` keeps as restore points: at midnight, or when a user names one
+//! ([`UploadSession::name_or_forget_restore_point`]).
 
 use std::time::Instant;
 
@@ -41,8 +47,10 @@ impl UploadSession {
         // The catalog comes first, because the moments refer to its lines.
         let is_claim_checked = self.write_or_check_catalog(now_ms)?;
         self.write_moments(now_ms, is_claim_checked)?;
+        // `has_own_moment`: this leader, and not only an earlier one, has written a moment.
         if self.moments.written().has_own_moment() {
-            // After midnight, this adds the daily restore point to the catalog, which the next call then writes.
+            // After midnight, this adds the daily restore point to the catalog in memory, and returns true. The next
+            // call then writes the catalog.
             self.must_write_catalog =
                 self.retention.keep_midnight_if_due(&self.context, &mut self.catalog)?;
         }
@@ -54,8 +62,9 @@ impl UploadSession {
         let oldest_backlog = self.pending.oldest_backlog();
         let mut complete_index =
             oldest_backlog.map_or(self.last_moment_index, |backlog| backlog.index);
-        // A piece of a large file (a block) that could not be uploaded is retried without a new entry in the log. The
-        // last entry counts as incomplete during that retry, so that whoever waits for it also waits for the retry.
+        // Ordinary files are in the *tree*, an internal database, and the content of large ones in separate *blocks*.
+        // A block that could not be uploaded is retried without a new entry in the log. The last entry counts as
+        // incomplete during that retry, so that whoever waits for the entry also waits for the retry.
         if self.due_block_retry(&DatabaseName::tree()).is_some() {
             complete_index = complete_index.saturating_sub(1);
         }
@@ -89,6 +98,7 @@ impl UploadSession {
 
     /// Writes the moments that are ready, and then the head if that is due.
     fn write_moments(&mut self, now_ms: i64, is_claim_checked: bool) -> Result<(), BackupError> {
+        // A moment stops waiting for a database that has no upload pending any more, and is then incomplete.
         self.moments.give_up_on_ended_uploads(|name| self.pending.contains(name));
         let has_new_moment = self.moments.write(&self.context.target, now_ms)?;
         // While changes keep coming, the head is written only periodically, or for somebody who waits.
@@ -121,7 +131,8 @@ impl UploadSession {
     pub fn name_or_forget_restore_point(&mut self, naming: &Naming) -> Result<(), BackupError> {
         match naming {
             Naming::Keep(name) => {
-                // Without a current moment, the request is to be repeated. `Busy` says so, and has to name some database.
+                // Without a current moment, the caller has to repeat the request. The error `Busy` says so. It needs
+                // the name of a database, for which the tree stands in.
                 let moment = self
                     .moments
                     .last_if_restorable()

@@ -1,16 +1,21 @@
 //! Moves an open file's draft onto another base.
 //!
-//! A *draft* is a committed version of a file, its *base*, plus the writes that only this node has. Content is a list of
-//! the ids of *pieces* of 64 KiB. The base changes in three ways:
+//! A [`Draft`] is a committed version of a file, its *base*, plus the writes that only this node has. Content is a list
+//! of the ids of *pieces* of 64 KiB: `base` has those of the base, and `pieces` those of the present content. `state`
+//! has the metadata, with the file's size and version in `state.entry`, and the open FUSE handles.
+//!
+//! The base changes in three ways:
 //!
 //! | Method | The new base | The draft |
 //! |---|---|---|
-//! | [`Draft::rebase`] | Is a version with other content, as after a merge | Is replaced by an unchanged one |
-//! | [`Draft::rebase_after_own_commit`] | Is the version that this draft has become | Is replaced by an unchanged one |
+//! | [`Draft::rebase`] | Has other content, such as another node's changes | Is replaced by one without writes |
+//! | [`Draft::rebase_after_own_commit`] | Is the version that this draft has become | Is replaced by one without writes |
 //! | [`Draft::follow_packing`] | Is the same version, with new ids for its pieces | Stays, and takes those ids |
 //!
-//! Each draft is saved on the disk for a restart of the daemon. A changed or large one has a file of its own, a *spool*,
-//! with its metadata (`state`), its ids and its written bytes. Any other has a *slot* in a shared file.
+//! Each draft is saved on the disk, so that the *next daemon*, the process after a restart, can continue it. A changed
+//! or large draft has a file of its own, a *spool*, with its `state`, its ids and its written bytes. Any other has a
+//! *slot* in a shared file. A spool's name has `instance`, which identifies the open version of the file, and `serial`,
+//! which counts the drafts of that instance.
 
 use std::io;
 
@@ -28,8 +33,9 @@ impl Draft {
 
     /// Like [`Self::rebase`], for a version with exactly the content of this draft.
     ///
-    /// The new draft of a large file reuses the spool, which saves writing all its ids again. But reuse syncs nothing,
-    /// so a spool that was synced is removed instead. Otherwise a power loss could bring the committed draft back.
+    /// If the ids fill more than one page of the spool, the new draft reuses the spool, which saves writing them all
+    /// again. A spool that may have been synced is never reused. The rewrite is not synced, so after a power loss the
+    /// disk could still have the old draft, whose writes are committed already.
     pub fn rebase_after_own_commit(&mut self, entry: Entry, pieces: Vec<PieceId>) {
         let mut new = self.successor(entry, pieces);
         if new.pieces.len() > IDS_PER_PAGE
@@ -51,7 +57,8 @@ impl Draft {
         spool.write_state(&encode(&self.state)?)?;
         // The new ids refer to the cluster's copy of the written bytes, so the spool's copy can go.
         spool.drop_written_bytes()?;
-        // By the version in the name, the next daemon can tell whether the new state has survived a power loss.
+        // The name gets the new base's version. If a power loss keeps the name but loses the state written above, the
+        // two versions differ, and the next daemon discards the outdated draft.
         spool.add_version_to_name(self.instance, self.serial, self.state.entry.version)
     }
 
@@ -63,14 +70,16 @@ impl Draft {
         new.serial = self.serial + 1;
         new.state.handles = std::mem::take(&mut self.state.handles);
         new.state.handle_details = std::mem::take(&mut self.state.handle_details);
-        // `rewrites` says that a handle's writes depend on no earlier version, because it was opened with `O_TRUNC`.
-        // That ends for a handle that can also read, because it can read the new base.
+        // `rewrites` says that a handle was opened with `O_TRUNC` and has read no committed version since, so its writes
+        // depend on no earlier content. A read-write handle loses the flag, because it can read the new base.
         for opener in new.state.handle_details.openers.values_mut() {
             opener.rewrites &= !opener.is_read_write;
         }
-        // Changes of other nodes that the programs have not read must still not be overwritten.
+        // A program must not overwrite bytes from another node that it has not read. That holds in the new draft too.
         new.unread_changes = std::mem::take(&mut self.unread_changes);
+        // This is the number of the last FUSE request that appended, so that a resent request does not append twice.
         new.state.last_append = self.state.last_append;
+        // The stage says whether the draft may be committed. If the old one was barred from that, so is the new one.
         new.state.stage = self.state.stage.rebased();
         new
     }
@@ -85,12 +94,13 @@ impl Draft {
     }
 
     /// Switches to `packed`, the new ids of the base's pieces. In the background, the leader *packs* large files: it
-    /// moves their content into blocks, without changing their version. The old pieces are deleted soon afterwards.
+    /// moves their content into *blocks*, immutable files of up to 4 MiB, without changing their version. The old
+    /// pieces are deleted soon afterwards.
     pub fn follow_packing(&mut self, packed: Vec<PieceId>) -> io::Result<()> {
         if self.base.as_ref() == Some(&packed) {
             return Ok(());
         }
-        // The draft's pieces that are in the cluster are those that it still shares with the base.
+        // Only the pieces that the draft still shares with the base get new ids. Holes and local pieces keep theirs.
         for (id, packed_id) in self.pieces.iter_mut().zip(&packed) {
             if is_in_cluster(*id) {
                 *id = *packed_id;

@@ -1,18 +1,28 @@
-//! The nftables chains that keep clients from connecting to an application.
+//! The nftables chains that keep clients from connecting to an application, as while a new release is being checked.
 //!
-//! They drop the first packet of a connection, so a client repeats it until the ports open. They need no tracking of TCP
-//! connections, which would take those that are already open for new ones. The application and its *guard*, the process
-//! that supervises it, may still connect. Their programs are *admitted* by their control groups, and their containers by
-//! their addresses. Within a chain, the first `accept` or `drop` that matches decides.
+//! They drop the first packet of a connection, so a client repeats it until the ports open. They do not use connection
+//! tracking for TCP, because it would take the connections that are already open for new ones. Within a chain, the
+//! first `accept` or `drop` that matches decides.
+//!
+//! [`Rules`] describes one application, and each `*_chain` method returns the text of one chain from these fields:
+//!
+//! - `admitted_cgroups`: the control groups of the application and of its *guard*, the process that supervises it.
+//!   Their programs are *admitted*: they may still connect to the application. `sockets_of` matches their sockets.
+//! - `closed_ports`: the ports of this machine that are closed by number, whichever program has them.
+//! - `guard_ports`: the guard's own ports, which stay open. The guard itself holds back the clients there.
+//! - `docker_cgroup`: Docker's control group. Its proxy may reach the containers, because the published ports in front
+//!   of the proxy are closed.
+//! - `containers`: a Compose project's [`Addresses`]. `of_project` has its own containers, which may still connect.
+//!   `of_others` has the gateways and other projects' containers. `subnets` has its whole networks, including addresses
+//!   whose owner is not known yet.
+//!
+//! A client's packet passes these chains:
 //!
 //! | Client | Chains |
 //! |---|---|
 //! | A program of this machine | `output`, which marks the packets of admitted programs, and then `input` |
 //! | Another machine or a container, to a port of this machine | `prerouting`, and then `input` |
 //! | Anybody, to the address of a container | `output` or `forward`, and then `containers` |
-//!
-//! A Compose project's [`Addresses`] are in three sets: `of_project` has its own containers, `of_others` the gateways and
-//! other projects' containers, and `subnets` its whole networks, including addresses whose owner is not known yet.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -66,6 +76,7 @@ impl Rules {
     /// The chain that closes all further ports of the admitted programs, whose numbers need not be known.
     pub(super) fn input_chain(&self) -> String {
         let mut rules = self.accept_at_guard_ports();
+        // `SENT_BY_ADMITTED` is the bit that the output chain has set in the packet's mark.
         rules.push(format!("meta mark & {SENT_BY_ADMITTED} != 0 accept"));
         // Here `sockets` matches the receiver of a packet. UDP has no opening packet, so it needs connection tracking.
         for sockets in self.admitted_cgroups.iter().map(sockets_of) {
