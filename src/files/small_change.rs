@@ -7,8 +7,14 @@
 //!
 //! A change is small if it has only a few pieces, or if it is *scattered*: many pieces, with few written bytes in each.
 //!
-//! A write either copies its piece to this node's disk, which gives it the id [`LOCAL`], or is kept as an *overwrite*:
-//! only the written bytes, on top of the old piece, which keeps its id.
+//! The draft stores a write in one of two ways, so a search for the changed pieces has to look in two places:
+//!
+//! - It copies the whole piece to this node's disk. The piece's id in `draft.pieces` is then [`LOCAL`].
+//! - It keeps only the written bytes, in `draft.overwrites`. The piece then keeps its old id.
+//!
+//! An *overwrite* is thus how the draft holds written bytes locally, while a patch is what is committed.
+//! [`SmallChange::from_draft`] builds the change. [`SmallChange::assign_ids`] runs later, in the transaction that
+//! commits it to the *tree*, the replicated SQLite database of all ordinary files.
 
 use std::collections::BTreeMap;
 
@@ -63,8 +69,9 @@ impl SmallChange {
         if has_begun_upload {
             return Ok(None);
         }
-        // Map the index of each changed piece to its id in the base. Comparing the ids does not find the pieces with
-        // overwrites. One piece more than the limit is enough to exceed it.
+        // Map the index of each changed piece to its id in the base. Comparing ids finds the replaced pieces, but not
+        // those with overwrites, which are added. The comparison stops one piece beyond the limit, which is enough
+        // to know that the change is too large.
         let base_at = |index: usize| base.get(index).copied().unwrap_or(HOLE);
         let replaced = differences(base, &draft.pieces).filter(|index| *index < draft.pieces.len());
         let changed: BTreeMap<_, _> = replaced

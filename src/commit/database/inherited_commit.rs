@@ -1,8 +1,12 @@
 //! Finishes a COMMIT that the previous daemon had proposed to the Raft log when it was restarted.
 //!
-//! That daemon was *withholding* the COMMIT's last file operation until the log's decision, the *verdict*. The new daemon
-//! *inherits* the COMMIT. It asks the log for the verdict ([`ask_for_verdict`]), and the kernel sends the withheld
-//! operation again. The two come in either order, and the [`CommitStage`] keeps the first:
+//! The daemon serves each [`Database`] through FUSE. It *withholds* the file operation that completes a COMMIT (the
+//! last write to the WAL, or the end of the rollback journal) until the log has accepted or refused the transaction.
+//! That decision is the *verdict*. If the daemon is restarted meanwhile, the writing program still waits in its system
+//! call, and the new daemon *inherits* the COMMIT.
+//!
+//! To finish it, the new daemon needs two things: the verdict, for which [`ask_for_verdict`] asks, and the withheld
+//! operation, which the kernel sends again. They come in either order, and the [`CommitStage`] keeps the first:
 //!
 //! | Stage | Event | Handler | Next stage |
 //! |---|---|---|---|
@@ -12,9 +16,13 @@
 //! | `Inherited`, `Resent` | The wait is given up. | `fail_without_verdict` | `Inherited`, until the verdict |
 //! | `Decided` | The writer has gone, or got an error. | `end_inherited_unless_writer_waits` | `Answered` |
 //!
-//! The *gate* is the state machine with the database's locks, and with the queue of committed log entries that are not in
-//! the files yet. Its `hold` describes the holder of the write lock. Replies go into `deferred`, which sends them when
-//! the database's mutex is released.
+//! The handlers run under the database's mutex, which guards its [`State`]. They put their replies to the kernel into
+//! `deferred`, which sends them when the mutex is released. They use two parts of the state:
+//!
+//! - `state.transaction` is the writer's open transaction, and has the stage.
+//! - `state.gate`, the *gate*, is the state machine with the database's locks, and with the queue of committed log
+//!   entries that are not in the files yet. Its `hold` says who has the write lock, and in which `phase`. The phase
+//!   `OutcomeOpen` means that the writer has got an error for a COMMIT whose verdict was still unknown.
 
 use std::sync::Arc;
 
@@ -43,8 +51,9 @@ pub fn ask_for_verdict(database: &Arc<Database>, id: TransactionId, pid: u32) {
                 "a COMMIT from before the restart has its verdict"
             );
             if in_snapshot {
-                // This node has got a snapshot in place of the entry, so the COMMIT cannot be finished in the files
-                // that its writer has open. It fails like one with an outdated base, even if the log has accepted it.
+                // This node has got a Raft snapshot in place of the entry, so the COMMIT cannot be finished in files
+                // that its writer has open. Even if the log has accepted it, it is therefore treated like a transaction
+                // that began on an outdated state of the database (`Refusal::Base`).
                 verdict = Verdict::Refused(Refusal::Base);
             }
             deliver_verdict(&this, verdict);
@@ -156,7 +165,8 @@ impl Database {
         let Some(transaction) = &mut state.transaction else { return };
         transaction.stage = CommitStage::Answered;
         match verdict {
-            // If the database was deleted since, its entry is gone from the gate's queue, and the last arm applies.
+            // The guard excludes a database that was deleted since, because the deletion has removed the log entry from
+            // the gate's queue. Such a COMMIT fails in the last arm.
             Verdict::Accepted { index, .. } if state.gate.stage != gate::LifeStage::Deleted => {
                 self.finish_accepted_inherited(state, withheld, index, deferred);
             }

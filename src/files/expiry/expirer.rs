@@ -1,14 +1,19 @@
 //! Deletes unused rows from the *tree*, the replicated SQLite database of all ordinary files.
 //!
-//! An unused row is the entry of a removed file, or content that no file has any more: a *piece* of 64 KiB, or a
-//! *block* of up to 4 MiB, whose pieces share one row. A program on any node may still be reading it. So each node runs
-//! [`Expirer::run_round`] periodically:
+//! An unused row is the entry of a removed file, or *content* that no file has any more: a *piece* of 64 KiB, or a
+//! *block* of up to 4 MiB, whose pieces share one row. It cannot be deleted at once, because a program on any node may
+//! still be reading it. For example, a program keeps reading the old version of a file that another node has replaced.
 //!
-//! 1. It measures for how long each row has been unused. After a fixed time, by default two minutes, a row has
-//!    *expired*. A node that needs content for longer copies it, or restarts its timer by a commit
-//!    ([`super::open_versions`]).
-//! 2. It *releases* the content that it does not need, by putting it on a list for which the leader asks.
-//! 3. If it is the leader, it deletes the expired rows, and those that all members have released.
+//! A row may be deleted for either of two reasons:
+//!
+//! - It has *expired*: it has been unused for a fixed time, `tree.expiry`, by default two minutes. A node that needs
+//!   content for longer copies it, or restarts its timer by a commit ([`super::open_versions`]).
+//! - All members have *released* it: each has listed it as content that it does not need. This frees the space of
+//!   replaced content sooner.
+//!
+//! Each node runs [`Expirer::run_round`] periodically. A round updates the timers, which gives the expired rows, and
+//! renews this node's list ([`Expirer::release`]). The leader then asks for the lists of the others
+//! ([`released_by_all_members`]), and deletes the rows of both kinds ([`delete_if_leading`]).
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -41,16 +46,17 @@ impl Expirer {
         queue: &CommitQueue,
         open_files: &OpenFiles,
     ) -> Result<()> {
-        // These blocks may be unused now, but a writer on this node is about to commit a file that has them. The call
-        // also forgets older ones, so it precedes the early return.
+        // A writer on this node is about to commit a file that reuses these blocks, so they are not released even if
+        // they are unused now. The call also forgets the reuses that are older than `tree.expiry`. That must happen in
+        // every round, so it precedes the early return.
         let reused_blocks = tree.holds.reused_within(tree.expiry);
         // Without a quorum nobody could restart the timer of a row, so that time must not count toward its expiry.
         if !tree.exists() || !tree.databases.cluster().has_recent_quorum() {
             self.timers = ExpiryTimers::default();
             return Ok(());
         }
-        // The *overlay* has the recent changes that are only in memory so far. A backup or an export of the tree lacks
-        // them, and still needs the content that they replace.
+        // Read the tree without its *overlay*, the recent changes that are only in memory so far. A backup or an export
+        // of the tree lacks those changes, and so still needs the content that they replace.
         let unused = tree.read_without_overlay(|tables| tables.unused_rows().all())?;
         let now = Instant::now();
         let mut deletable = self.timers.update(&unused, now, tree.expiry);
@@ -70,14 +76,19 @@ impl Expirer {
         reused_blocks: Vec<BlockId>,
         now: Instant,
     ) -> Result<Vec<UnusedRow>> {
-        // A reader such as the backup takes a *hold*, which keeps all content that was in use then, or later. The holds
-        // are read before the open files, because a hold may end by giving its pieces to an open file.
+        // A reader of the whole tree, such as the backup, takes a *hold*. It needs all content that was in use at that
+        // time or later, so only content that was replaced before the oldest hold can be released.
+        //
+        // The holds are read before the open files. A hold may end by giving its pieces to an open file, and in the
+        // opposite order this could miss both.
         let oldest_hold = tree.holds.oldest().map_or(now, |taken| taken.min(now));
         let mut released = self.timers.replaced_before(oldest_hold);
         if !released.is_empty() {
             let needed = needed_row_ids(tree, open_files, unused, reused_blocks)?;
             released.retain(|row| row.content_row_id().is_some_and(|id| !needed.contains(&id)));
         }
+        // Replace the list for which the leader asks. A row's key changes when the row is used again or its timer is
+        // restarted, so that an earlier release no longer counts.
         tree.blocks.set_released(released.iter().filter_map(UnusedRow::release_key).collect());
         Ok(released)
     }

@@ -1,7 +1,21 @@
 //! Moves the data of files along with a lock, so that its next holder finds the work of the previous one.
 //!
-//! A new holder's open files are *refreshed*: switched to their newest versions. Before a release, the *drafts* (this
-//! node's uncommitted writes) that were written under the lock are *published* (committed).
+//! [`FileLocks`] answers `flock` and `fcntl` requests with locks that hold across the cluster. The lock alone is not
+//! enough, because an open file stays at the version that was opened, and writes to it stay on their node, in the
+//! file's *draft*. Suppose that programs on two nodes take turns to edit `data` under a lock on `data.lock`:
+//!
+//! 1. After a program has got the lock, `refresh_files_of` *refreshes* both files: it switches them to their newest
+//!    versions in the *tree*, the replicated database of all ordinary files.
+//! 2. Before the lock is released, `write_back_mappings` moves what the program has stored through `mmap` into the
+//!    drafts.
+//! 3. Then `publish_drafts` *publishes* the drafts, which commits them to the tree for the other node's step 1.
+//!
+//! A lock is given as a pair. The [`Locker`] is the locked `file` with the kernel's id of the lock's owner. The
+//! [`Holder`] is the process that has taken the lock, with the FUSE file `handle` through which it asked.
+//!
+//! `self.publisher` refreshes and publishes one file, and `self.cache` tracks what the kernel has cached.
+//! `self.context.open_files` has the open files of all programs on this node, among which [`is_opened_for`] finds
+//! those of a holder.
 
 use std::sync::Arc;
 
@@ -18,8 +32,10 @@ use crate::tables::Locker;
 impl FileLocks {
     /// Switches the locked file, and the other files that its holder has open, to their newest versions.
     pub(super) async fn refresh_files_of(&self, locker: Locker, holder: Holder) -> Result<()> {
+        // A read under the lock must not get outdated names or attributes from the kernel's cache.
         self.cache.until_cache_is_current().await?;
         let open_files = self.context.open_files.all();
+        // For each open file, look up the version that it shows and the tree's present entry.
         let opened_versions: Vec<_> =
             open_files.iter().map(|open| open.draft.lock().state.entry.version).collect();
         let newest_entries: Vec<_> = self.context.tree.read(|tables| {
@@ -68,7 +84,8 @@ impl FileLocks {
         Ok(())
     }
 
-    /// Publishes the drafts of the locked files, and all other drafts that were written under these locks.
+    /// Publishes the drafts of the locked files, and all other drafts that were written under these locks. Each draft
+    /// lists those in `edits.lock_owners`. `thread` is the id of the thread whose system call waits for this.
     pub(super) async fn publish_drafts(
         &self,
         locks: &[(Locker, Holder)],
@@ -98,7 +115,8 @@ impl FileLocks {
 }
 
 /// Whether the file was opened by the holder, by an ancestor from which the holder may have inherited the descriptor,
-/// or by a descendant that works under the lock. It considers only the openers that pass `filter`.
+/// or by a process that works under the lock ([`Holder::covers`]), such as a descendant. It considers only the opening
+/// processes that pass `filter`. A [`Lineage`] is a process with its ancestors.
 fn is_opened_for(open: &Arc<OpenFile>, holder: &Holder, filter: impl Fn(&Opener) -> bool) -> bool {
     let mut pids: Vec<u32> = open
         .draft

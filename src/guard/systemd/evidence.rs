@@ -4,9 +4,24 @@
 //! to replicate: those with files that the processes are writing, and those that belong to the application's user. It
 //! never proposes a directory that other programs share, such as a whole home or `/var/lib`.
 //!
-//! [`Evidence::propose`] is the entry point. It takes the paths from [`Evidence::written`] and
-//! [`Evidence::likely_data_directories`], and widens each to the application's whole directory with
-//! [`Evidence::directory_of`]. For example, an open `/var/lib/wiki/db/pages.db` leads to `/var/lib/wiki`.
+//! [`Evidence::propose`], near the end of the file, is the entry point. It works in three steps:
+//!
+//! 1. It collects paths from the four sources in the table below.
+//! 2. [`Evidence::directory_of`] widens each path to the application's whole directory, and drops it if that directory
+//!    is shared. For example, an open `/var/lib/wiki/db/pages.db` leads to `/var/lib/wiki`.
+//! 3. It leaves out what the user has decided already, and what is on the replicated mount.
+//!
+//! | Source | Finds | In `/var/cache` |
+//! |---|---|---|
+//! | `written` | Files that are open for writing | Only SQLite databases |
+//! | `owned_and_named_after_units` | Directories such as `/var/lib/wiki` for `wiki.service` | Nothing |
+//! | `owned_by_package_user` | Directories of a user that exists only for the application | Nothing |
+//! | `working_directories` | Writable working directories such as `/var/lib/wiki` | As elsewhere |
+//!
+//! The last three are only likely to have data, and [`Evidence::likely_data_directories`] joins them. `/var/cache` is
+//! *machine-specific*, like devices, logs and temporary files, and so is replicated only in the two cases shown.
+//!
+//! [`Evidence::configuration_paths`] is a separate search, for the application's configuration in `/etc`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,8 +35,10 @@ use crate::survey::{Identity, WRITE};
 use crate::usual_paths::{ASIDE_SUFFIX, PRIVATE_STATE};
 use litefs_py_base::accounts::{Accounts, FIRST_HUMAN_UID, PACKAGE_ACCOUNT_NUMBERS};
 
-/// Each directory in one of these belongs to one application (`file-hierarchy(7)`). The first match is used, so a root
-/// comes before the one that contains it.
+/// The directories in which each subdirectory belongs to one application (`file-hierarchy(7)`). The list says where an
+/// application's directory begins, and not whether it has data, so it includes `/var/cache` and `/etc`.
+///
+/// The first match is used, so a root comes before the one that contains it. [`PRIVATE_STATE`] is `/var/lib/private`.
 const DATA_ROOTS: [&str; 6] =
     [PRIVATE_STATE, "/var/lib", "/var/spool", "/var/cache/private", "/var/cache", "/etc"];
 
@@ -97,6 +114,9 @@ impl Evidence<'_> {
     }
 
     /// The directory to replicate for a path with data. Returns `None` if other programs share that directory.
+    ///
+    /// The first rule that applies gives the directory: the one right below a data root, the program's own in a home,
+    /// or the outermost one that the application's system user owns. Without such a user, it is the path's directory.
     fn directory_of(&self, path: &Path) -> Option<PathBuf> {
         let directory = if let Some(directory) = below_data_root(path) {
             directory
@@ -141,7 +161,8 @@ impl Evidence<'_> {
                 directories.extend(self.owned_by_package_user(uid));
             }
         }
-        // Logs, caches and temporary files are not replicated. A working directory is, so those are added afterwards.
+        // Logs, caches and temporary files are not replicated. The working directories are added after this filter,
+        // because they count even in `/var/cache`.
         directories.retain(|path| !is_machine_specific(path));
         directories.extend(self.working_directories());
         directories

@@ -1,10 +1,18 @@
 //! Answers the requests about the names in a directory: lookup, mkdir, symlink, link, unlink, rmdir and rename.
 //! [`super::create`] has CREATE.
 //!
-//! The module `routing` calls these handlers. Directories and ordinary files are the *entries* of the *tree*, a replicated
-//! store (`self.tree`), and a [`FileInstance`] is one open version of an entry. A name may also be a database, which is
-//! stored outside the tree, or the *companion* of one (`-journal`, `-wal`, `-shm` or `-pos`). A request about those is
-//! mostly passed on to the handlers for databases ([`Answer::PassToDatabase`]).
+//! A [`Call`] is one FUSE request (`self.request`) with the state that its handler needs. The module `routing` calls
+//! [`Call::lookup`] for LOOKUP and [`Call::change_name`] for the others, and sends the resulting [`Answer`].
+//!
+//! `self.tree` is the *tree*, the replicated store of directories and ordinary files. Searching it for a name gives one
+//! of the cases of [`Found`]:
+//!
+//! - An `Entry` is a file or directory of the tree. A [`FileInstance`] is the kernel's inode for one version of it.
+//! - A `Database`, such as `app.db`, is a replicated SQLite database, which is stored outside the tree.
+//! - A `Companion` is a database's name with `-journal`, `-wal`, `-shm` or `-pos`, whether that file exists or not.
+//! - `Nothing` means that the name is free.
+//!
+//! Databases and companions have handlers of their own, to which [`Answer::PassToDatabase`] passes a request on.
 //!
 //! Three things set these handlers apart from those of a local file system:
 //!
@@ -16,8 +24,9 @@
 //! - After a restart of the daemon, the kernel *resends* the unanswered requests, which may already have had their
 //!   effect. `self.request_id()` identifies a request, so that the tree makes its change only once.
 //!
-//! `names.find` searches this node's tree as it is. `names.look_up` first waits until the tree shows any deletion of a
-//! database at that path, which matters for an answer that the kernel may cache.
+//! There are two ways to search. `names.find` searches this node's tree as it is. `names.find_for_kernel` is for an
+//! answer that the kernel may cache. It first waits until the tree shows any deletion of a database at that path,
+//! because the name would otherwise appear as an empty file.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -72,6 +81,8 @@ impl Call<'_> {
             (found, revision) = self.tree.names.find_for_kernel(directory, name.as_bytes()).await?;
         }
         match found {
+            // A database must have only one inode, because each inode has its own page cache. So that inode is chosen
+            // before the handlers for databases answer.
             Found::Database(name) => self
                 .ensure_main_inode(&name, None)
                 .await

@@ -1,7 +1,17 @@
-//! Starts a [`RaftNode`]: opens its directory, replays the log, and starts openraft and the tasks around it.
+//! Starts a [`RaftNode`], this node's member of the Raft group, which wraps openraft.
 //!
-//! The *state file* has the replicated state as of one entry, and the replay goes on from there to the last entry that
-//! is known to be committed. [`StartMode`] says how the node then enters the group.
+//! [`RaftNode::assemble`] gets three interfaces from the daemon: `links` calls the other nodes, `replica` is the local
+//! databases, to which committed entries are applied, and `staged` has the files of transactions that are too large for
+//! a log entry. It then goes through these steps:
+//!
+//! 1. It opens the node's directory. That fails if an earlier process has *halted* at a *fork*, where its log
+//!    contradicted the leader's in a committed entry.
+//! 2. It chooses the [`StartMode`], because a node that may have lost its log must not vote yet.
+//! 3. It loads the log and the *state file*, which has the replicated state as of one entry. [`align_log`] makes the
+//!    two agree.
+//! 4. It builds [`Services`], which answers the other nodes, and [`Network`], which calls them. Then it starts
+//!    openraft, which replays the log from the state file's entry to the last one that is known to be committed.
+//! 5. It enters the group as the mode says, and starts the background tasks.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -99,6 +109,7 @@ impl RaftNode {
 
         // Build both sides of the network, and start openraft, which replays the committed entries.
         let is_deferred = mode == StartMode::Deferred;
+        // The *witness* is a voter without data. The proxy casts the witness's vote while this node has borrowed it.
         let proxy = WitnessProxy::new(log.clone());
         let services = Arc::new(Services {
             elections: Elections::new(&config, &links, &log, &participation, &proxy, is_deferred),
@@ -157,6 +168,7 @@ impl RaftNode {
         tasks.push(tokio::spawn(panics::watch_task(compact)));
         let (leadership, membership, watchers) = status::spawn_publishers(&raft, machine.applied());
         tasks.extend(watchers);
+        // The pacer batches the entries that a leader sends to its followers.
         services.pacer.set_membership(membership.clone());
         let inner = Inner {
             id: config.id,

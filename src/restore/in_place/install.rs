@@ -45,10 +45,12 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Installer<'a> {
     /// The state to restore.
     pub contents: &'a Contents,
+    /// The live mount. Its `databases` are those that existed when the caller asked the node.
     pub mount: &'a Mount,
     pub undo_backup: &'a UndoBackup<'a>,
     pub options: Options,
     pub observer: &'static dyn RestoreObserver,
+    /// What has to be written: the files, and each database with the path of its downloaded copy.
     pub changes: &'a ChangeSet<'a>,
     /// The paths whose backup is damaged, each with the reason. Whatever the mount has there stays.
     pub skipped: &'a Damage,
@@ -106,8 +108,10 @@ impl Installer<'_> {
     /// Writes the changed databases. It records in `outcome` the *position* (transaction id and checksum) that each
     /// restored database had before, if the undo backup has that state.
     fn write_databases(&self, progress: &Progress, outcome: &mut Outcome) -> Result<()> {
-        // If the root is one existing database, its only undo backup is the one under its write lock. Any other root has
-        // been backed up as a whole, which has given `outcome.undo`, unless it is new or that backup has failed.
+        // Decide whether each database's present state goes into the undo backup before it is replaced:
+        // - If the root is one existing database, it does. That backup under the write lock is the only one.
+        // - Any other root has been backed up as a whole, and `outcome.undo` is the result. It is `None` if the root is
+        //   new or that backup has failed, and then there is no undo backup to bring up to date.
         let keeps_undo = self.undo_backup.is_one_database() || outcome.undo.is_some();
         for (path, item) in self.contents.items.iter().filter(|(path, _)| self.is_restored(path)) {
             let undo_position = if let Some(copy) = self.changes.databases.get(path.as_path()) {

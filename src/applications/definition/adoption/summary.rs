@@ -1,13 +1,22 @@
-//! Answers the questions about an [`Adoption`], the plan of `app add` or `app update`, from which the text for the user
-//! is made: how long the application will be down, what is not replicated, on which ports it listens, where its old
-//! files remain, and how far the cluster can protect it.
+//! Supplies the facts that `app add` and `app update` tell the user about their plan, an [`Adoption`].
 //!
-//! The plan's `payload` is the application: a command, systemd units or a Docker Compose *project*. A project has a
-//! `layout`, which says of each volume whether it is `moved` to the replicated mount or stays `local`. The plan's
-//! `inspection` is what was found on this machine, of which the `stored_facts` are kept for all machines.
+//! The plan says how an application will run in the cluster. Each of its data directories and files, a *place*, is kept
+//! on the replicated mount. A stored description, the *definition*, tells the *guard* (the supervisor on each machine)
+//! how to run the application. The methods here only read the plan:
 //!
-//! A *place* is a directory or file of the application that is kept on the mount. The *definition* is the stored
-//! description from which the *guard*, the supervisor on each machine, runs the application.
+//! | Field | Meaning |
+//! |---|---|
+//! | `settings` | What the user has asked for. |
+//! | `payload` | The application: a command, systemd units, or a Docker Compose *project*. |
+//! | `payload.compose_layout` | Which volumes of a project are `moved` to the mount, and which stay `local`. |
+//! | `bundle` | The files and images of a project that are stored in the definition. |
+//! | `inspection` | What was found on this machine. Its `stored_facts`, such as ports, go into the definition. |
+//! | `places` | Each place with its first content, which may be a `Copy` of this machine's files. |
+//! | `database_bytes` | The size of the large SQLite databases that are copied. |
+//! | `container_layer_bytes` | The size of the files in containers' writable layers, which are copied after the stop. |
+//!
+//! In the order of the code, they answer: how long the application will be down, what is not replicated, on which ports
+//! it listens, where its old files remain, what planning has noted, and how far the guard can protect it.
 
 use super::{Adoption, InitialContent};
 use std::collections::BTreeSet;
@@ -96,7 +105,8 @@ impl Adoption {
 
     /// Lists for the user where the original files and containers are kept once the guard has started here.
     pub fn describe_kept_originals(&self) -> Vec<String> {
-        // The guard renames this machine's old files or mounts over them, and records that in its local directory.
+        // The guard shows each place at its `usual_path`, where the application has had it so far. To do so, it either
+        // renames the old files (`aside`) or mounts over them. `UsualPaths` is its record of that on this machine.
         let usual_paths = UsualPaths::load(Installation::new(&self.settings.name).directory()).ok();
         let describe = |(place, content): &(Place, InitialContent)| {
             let InitialContent::Copy(size) = content else { return None };
@@ -127,16 +137,18 @@ impl Adoption {
             .chain(&self.inspection.notes)
     }
 
-    /// Whether the application can run other code although its definition stays the same. A command or a service always
-    /// can. A project can if it binds a directory, replicated or local, whose files are not stored in the definition.
+    /// Whether the application's code can change although its definition stays the same. That is always so for a
+    /// command or for systemd units. It is so for a project that bind-mounts a directory, replicated or local, whose
+    /// files are not stored in the definition.
     pub fn has_outside_code(&self) -> bool {
         let Some(layout) = self.layout() else { return true };
         layout.moved.iter().any(|volume| volume.entry.bind_source().is_some())
             || self.local_paths().iter().any(|path| path.is_absolute() && path.is_dir())
     }
 
-    /// Why this machine could not make all clients wait until a new release has passed its first health check, or `None`
-    /// if it can. The guard holds clients back with a firewall, which does not cover Unix sockets.
+    /// Why this machine could not make all clients wait during a *trial*, the time until an updated application has
+    /// passed its first health check. Returns `None` if it can. The guard holds clients back with a firewall, which
+    /// does not cover Unix sockets.
     pub fn obstacle_to_holding_clients(&self) -> Option<&'static str> {
         let observed = Some(&self.inspection.stored_facts);
         if let Some(why) = holding::obstacle_to_trial(&self.settings, &self.payload, observed) {

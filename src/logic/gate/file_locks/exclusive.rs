@@ -1,15 +1,28 @@
 //! The locks of *exclusive use*: one application has a database in WAL mode to itself, as with `locking_mode=EXCLUSIVE`.
 //!
-//! SQLite then stops locking the wal-index, and the daemon would not see what it does. So the application is given all
-//! lock bytes of both files at once. On the wal-index those are WRITE, CKPT, RECOVER and the read marks. They are
-//! followed by DMS, which a process holds while it has the index open.
+//! Applications open databases through the daemon's FUSE mount, so the *gate*, the daemon's state machine for one
+//! database, answers SQLite's lock requests. It records the locks in [`FileLocks`], which has a table for the database
+//! file (`database`) and one for the wal-index (`shm`). A lock's owner is an application, or else the daemon, which
+//! reads and writes the same files to replicate them.
 //!
-//! 1. `use_exclusively` takes the locks, for either [`ExclusiveUsePurpose`]. An application that only now switches to WAL mode
-//!    gets those of the wal-index from `extend_exclusive_use_to_index`. No flag records this: the sign of exclusive use
-//!    is the lock on RECOVER.
-//! 2. The daemon may still read. Its locks would conflict, so they are kept apart (`lock_despite_exclusive_use`).
-//! 3. The application unlocks the database file, or falls back to SHARED (`downgrade_to_shared`). Both lead to
-//!    `end_exclusive_use`.
+//! During exclusive use SQLite stops locking the wal-index, and the daemon would not see what it does. So the
+//! application is given the lock bytes of both files at once. On the wal-index, that is [`SHM_LOCK_BYTES`]:
+//!
+//! ```text
+//! WRITE  CKPT  RECOVER  READ0 ... READ4    DMS
+//! |---------- SHM_LOCK_BYTES ---------|    locked by each process that has the wal-index open
+//! ```
+//!
+//! No flag records exclusive use. Its sign is an application's exclusive lock on RECOVER (`exclusive_user`).
+//!
+//! 1. `use_exclusively` takes the locks of both files, for either [`ExclusiveUsePurpose`]. An application that has
+//!    switched to WAL mode under an EXCLUSIVE lock lacks only those of the wal-index, and gets them from
+//!    `extend_exclusive_use_to_index`.
+//! 2. The application keeps them even if SQLite unlocks the wal-index (`unlock_index_during_exclusive_use`).
+//! 3. The daemon may still have to read, for example to send a snapshot to another node. Its locks would conflict in
+//!    the tables, so `lock_despite_exclusive_use` keeps them in a separate list, `daemon_read_locks`.
+//! 4. The application unlocks the database file, or falls back to SHARED (`downgrade_to_shared`). Both lead to
+//!    `end_exclusive_use`, which moves that list into the tables.
 
 use super::{FileLocks, WHOLE_DATABASE, byte};
 use crate::gate::request::{LockOwner, LockRequest, Owner};
@@ -151,8 +164,8 @@ impl FileLocks {
         file: LockFile,
         lock: Lock<LockOwner>,
     ) -> bool {
-        // A reader locks its read mark exclusively for a moment, to store how far it reads. It never does so with the first
-        // mark, whose value is fixed.
+        // Shared locks are for reading. So is an exclusive lock on a read mark, which a reader takes briefly to store
+        // how far it reads. READ0 is the exception: its value is fixed, so no reader locks it exclusively.
         let is_read_mark = file == LockFile::Shm && lock.range.start > locks::READ0;
         let is_for_reading = lock.kind == LockKind::Shared || is_read_mark;
         if is_for_reading {

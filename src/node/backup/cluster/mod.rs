@@ -1,15 +1,23 @@
 //! What the backup's uploader threads see of the cluster, while this node leads one Raft term.
 //!
 //! [`BackupCluster`] implements the trait [`Cluster`] of the crate `backup`. Its methods run on those threads, and
-//! block. This file answers the uploader's questions about the members, the committed state of the databases, the
-//! time, and whether this node still leads. The longer jobs have modules of their own:
+//! block. This file answers the uploader's questions:
+//!
+//! - What is there to back up? `committed` gives the committed version of each database.
+//! - May this leader continue where the previous one stopped? `versions_at_election` says so.
+//! - What time is it? `now_ms` gives the time on which `compare_clocks` has found a quorum to agree.
+//! - Does this node still lead, and is the backup this cluster's own? `confirm_and_read_claims` gives the *claims*,
+//!   the random numbers with which this cluster's leaders have marked their backup.
+//!
+//! The longer jobs have modules of their own:
 //!
 //! - [`pause`] briefly holds all commits back, for a consistent restore point.
 //! - [`reader`] reads the pages of one database.
 //! - [`blocks`] lists and reads the content of large files.
 //!
 //! Ordinary files are stored in the *tree*, an internal SQLite database that is backed up like any other. A change of
-//! a file can enter the Raft log as a *record*, and is only later written (*folded*) into the tree.
+//! a file can enter the Raft log as a *record*, and is only later written (*folded*) into the tree. Until then a backup
+//! of the tree lacks that change, so it is complete only up to the log entry before the first unfolded record.
 
 mod blocks;
 mod pause;
@@ -101,8 +109,8 @@ impl BackupCluster {
         Arc::new(Self { term, time, state_at_election: self.context.raft.state(), ..self.clone() })
     }
 
-    /// Waits until a leader has answered this process once, and notes the term for [`Cluster::inherited_from`]. The
-    /// leader that Raft names after a start proves no contact, because it comes from the stored vote.
+    /// Waits until a leader has answered this process once, and notes the term for [`Cluster::versions_at_election`].
+    /// The leader that Raft names after a start proves no contact, because that name comes from the stored vote.
     pub async fn until_first_leader_contact(&self) {
         while self.first_contact_term.get().is_none() {
             if self.context.databases.visibility().until_applied(ANSWER_TIMEOUT).await.is_ok() {
@@ -182,11 +190,11 @@ impl Cluster for BackupCluster {
         }
     }
 
-    /// Returns the databases' versions at this node's election. The leader of the earlier `term` has uploaded no later
-    /// ones, so this leader can continue its backup.
+    /// Returns the databases' versions at this node's election. `term` is that of the earlier leader whose backup this
+    /// one wants to continue. That leader has uploaded no later versions than these.
     ///
-    /// Returns `None` unless this process was in contact with a leader by that term. A cluster that was started from
-    /// copied disks was not, and must not add its own history to the original's backup.
+    /// Returns `None` unless this process was in contact with a leader in that term or before. A cluster that was
+    /// started from copied disks has had no such contact, and must not add its own history to the original's backup.
     fn versions_at_election(&self, term: u64) -> Option<BTreeMap<DatabaseName, DatabaseVersion>> {
         let terms_with_contact = *self.first_contact_term.get()?..self.term;
         terms_with_contact.contains(&term).then(|| versions_in(&self.state_at_election))

@@ -1,8 +1,28 @@
-//! What the leader decides about applications because time has passed.
+//! What the Raft leader decides about applications because time has passed.
 //!
-//! A *guard* supervises an application on one machine. It may run it only while its node has the *grant*, which it
-//! renews by reporting to the leader. [`Scheduler::tick`] expires the grant of a silent guard, moves an application for
-//! which [`super::placement`] has a better node, and times out *operations* (updates, rollbacks and restores).
+//! A *guard* supervises an application on one machine, and reports to the leader regularly. It may run the application
+//! only while its node has a *grant*, a lease that each report renews. A grant is identified by its *epoch*.
+//!
+//! The [`Scheduler`] is the leader's memory of those reports, and does no I/O. [`Scheduler::tick`] compares that memory
+//! with `apps`, the replicated state, and returns the changes that the caller proposes to the log. By priority:
+//!
+//! 1. An *operation* (an update, a rollback or a restore) has reached a timeout.
+//! 2. An application that runs on every machine has an *instance* (its processes on one machine) that needs a change.
+//! 3. Otherwise `due_step` looks at the application as a whole. For example, if the machine that runs it has lost
+//!    power, its guard falls silent and the grant expires, so that another node can get one.
+//! 4. If step 3 moves an application, its *partners*, the applications that must share its machine, move along.
+//!
+//! This file uses these fields of the scheduler:
+//!
+//! | Field | Meaning |
+//! |---|---|
+//! | `last_reports` | Each guard's last report. A guard `is_gone` after a silence of its lease time plus a margin. |
+//! | `timers_start` | No silence before this time counts, because an earlier leader may have had reports until then. |
+//! | `expired` | The epochs whose expiry has been proposed. They are never renewed again. |
+//! | `grant_periods` | Since when each application's grant has been unchanged. |
+//! | `operation_timers` | The timeouts of the operations. |
+//! | `ties` | Which applications are partners. |
+//! | `vacant_since` | Since when a machine that replaces its instance has been without one. It is only pruned here. |
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -67,8 +87,13 @@ impl Scheduler {
         self.operation_timers.forget_ended(apps);
     }
 
-    /// Returns the most urgent step that time has made due for an application: an expiry, the removal of a silent guard
-    /// from the list, the clearing of old failures, or a move.
+    /// Returns the first of these steps that is due for an application:
+    ///
+    /// 1. `Expire`: the guard that has the grant is gone.
+    /// 2. `Leave`: one of the guards that are listed as able to run the application is gone, and is taken off the list.
+    /// 3. `Start`: an earlier leader has given up on the application.
+    /// 4. `ClearFailures`: the application has been ready for [`STABLE_TIME`] after a failure.
+    /// 5. `Move`: [`super::placement`] has a better node for it.
     fn due_step(
         &mut self,
         now: Duration,
