@@ -1,18 +1,22 @@
 //! Hands the files in an application's directory over from one run of the application to the next, as in a failover.
 //!
 //! Only the node with the application's *grant* may run it and write its directory. Each new grant has a higher
-//! number, its *epoch*. The node's supervision of applications calls this module at three points:
+//! number, its *epoch*. The directory is stored in the *tree*, the replicated SQLite database of all ordinary files and
+//! their locks. But the writes to an open file stay on their node as a *draft*, until they are *published*: committed
+//! as the file's next version. So a handover has to save the drafts of the old run, or else *fence* them: they go to
+//! `lost+found`, and their handles never write again.
 //!
-//! 1. Before a node gives a grant up, [`Epochs::publish_directory`] commits all that only this node has there. That is
-//!    mainly the *drafts*, the writes to open files. To *publish* a draft commits it as the file's next *version*.
-//! 2. Before a node gets a grant, [`Epochs::fence_directory`] *fences* the drafts that an earlier run has left on it:
-//!    they go to `lost+found`, and their handles never write again. [`Epochs::fence`] does that for a single file.
-//! 3. With the new grant, [`Epochs::begin_epoch`] frees the file locks of the earlier run, which are rows of the
-//!    *tree*, the replicated SQLite database of all ordinary files. It also fences the open files whose version never
-//!    reached a quorum in that run ([`Epochs::fence_lost_versions`]).
+//! When an application moves from node A to node B, the nodes call [`Epochs`] in this order:
 //!
-//! [`Epochs`] also publishes drafts for the *output gate*, which holds back an application's answers to its clients
-//! until a quorum has the writes before them.
+//! 1. Before A gives its grant up, [`Epochs::publish_directory`] commits all that only A has. If A fails, this step is
+//!    left out.
+//! 2. Before B gets the grant, [`Epochs::fence_directory`] fences the drafts that an earlier run has left on B.
+//!    [`Epochs::fence`] does that for a single file.
+//! 3. With the new grant, [`Epochs::begin_epoch`] frees the file locks of the earlier run. It also fences B's open
+//!    files whose version never reached a quorum ([`Epochs::fence_lost_versions`]).
+//!
+//! Step 1 has a second form, for use during a run. The *output gate* holds back an application's answers to its clients
+//! until a quorum has the writes before them, and calls [`DraftSource::publish_drafts`] to get the drafts committed.
 
 use std::sync::Arc;
 
@@ -59,8 +63,10 @@ fn outdate_transactions_in_flight(tables: &Tables<'_>) -> Result<()> {
 
 /// Keeps what an application's previous run has open or locked from affecting the next epoch.
 pub struct Epochs {
+    /// The tree, this node's open files, and the queue and threads that commit their changes.
     context: Arc<Context>,
     cache: Arc<KernelCache>,
+    /// Commits a draft as its file's next version.
     publisher: Arc<Publisher>,
     /// The threads that publish for the output gate. An attempt goes on there even if the gate drops its future,
     /// because a draft whose commit was abandoned would not know whether it is published.
@@ -135,6 +141,7 @@ impl Epochs {
     /// and commits them later. If the epoch ends first, those records are lost. A file that is still open may then have
     /// a version that the cluster never got, and no other program must get that as the newest one.
     pub(super) fn fence_lost_versions(&self) -> Result<()> {
+        // Without a lost record, no open file can be ahead of the tree.
         if !self.context.tree.own_records.has_losses() {
             return Ok(());
         }

@@ -143,12 +143,14 @@ pub fn state(bytes: &[u8]) {
         }
     };
     check(bytes);
+    // Keep the magic and the version (12 bytes) of a valid file, and append the checksum of the bytes and the bytes.
     let mut sealed = state_file::encode(&WireMeta::default(), &State::default());
     sealed.truncate(12);
     sealed.extend(crc_fast::crc32_iscsi(bytes).to_be_bytes());
     sealed.extend(bytes);
     check(&sealed);
-    // The two halves as the metadata and the state, each decoded separately.
+    // Decode one half as the metadata, and the other as the state, for which `sealed` adds a valid header. If both are
+    // valid, a file that is made of them has to pass the check.
     let (meta, content) = bytes.split_at(bytes.len() / 2);
     if let Ok(meta) = decode_body::<WireMeta>("a position", meta)
         && let Ok(state) = State::decode(&litefs_py_logic::cluster::fuzzing::sealed(content))
@@ -164,6 +166,7 @@ pub fn states() -> Vec<Vec<u8>> {
     let mut state = State::default();
     state.skip(EntryId { term: 2, index: 300 });
     let whole = state_file::encode(&meta, &state);
+    // The content follows the magic, the version and the checksum.
     let content = whole.get(16..).unwrap_or_default().to_vec();
     vec![whole, content, encode_body(&meta)]
 }

@@ -1,22 +1,31 @@
-//! Proposes the commits of a [group](super::group_commits) to the Raft log, and acts on the outcome.
+//! Proposes several local commits of one [`Database`] to the Raft log as one transaction, and acts on the outcome.
 //!
-//! A *group* is commits that are in the WAL, as its *tail*, before the log has accepted or refused them (the *verdict*).
-//! Only one proposal is on its way at a time, so the next one has all commits that were made meanwhile. The store keeps
-//! the group's [`TailStage`]:
+//! With [group commit](super::group_commits), a writer appends its commit to the WAL and unlocks. Only then does its
+//! COMMIT wait for the *verdict*, the log's decision to accept or refuse it. The commits without a verdict are the
+//! *group*, and their frames at the end of the WAL are the *tail*. Only one proposal is on its way at a time. For
+//! example, A is proposed alone, B and C commit meanwhile, and both are proposed together when A is accepted.
+//!
+//! Three places describe the group:
+//!
+//! - `state.group_commit`, in memory, has the commits of the proposal (`sent`) and the later ones (`unsent`).
+//! - `state.gate`, the state machine of the database's locks, knows whether there is a tail at all.
+//! - `store`, the database's files, keeps the [`TailStage`] for a restarted daemon.
+//!
+//! [`Database::send_group`] takes the first step of this table, and [`Database::on_group_outcome`] the others:
 //!
 //! | Stage | Event | Next stage |
 //! |---|---|---|
-//! | `Unsent` | [`Database::send_group`] proposes all commits as one transaction. | `Sent` |
+//! | `Unsent` | All commits are proposed as one transaction. | `Sent` |
 //! | `Sent` | The log accepts the proposal. | `Unsent`, if there are later commits |
 //! | `Sent` | The proposal was abandoned before it reached the log. | `Unsent` |
 //! | `Sent` | The log refuses the proposal, or it times out. | `Refused` |
 //!
-//! In the stage `Refused`, the group is *withdrawn*: the daemon undoes its frames. A proposal that is on its way may still
-//! be accepted, and is then applied from the log like another node's transaction. Its COMMITs still wait, so the store
-//! keeps that proposal's outcome ([`Database::record_withdrawn_outcome`]).
+//! In the stage `Refused`, the group is *withdrawn*: the daemon undoes its frames. Other code can also withdraw a group
+//! while its proposal is on its way. The log may still accept that proposal, which is then applied like another node's
+//! transaction. Its COMMITs still wait, so [`Database::record_withdrawn_outcome`] stores the outcome for them.
 //!
-//! The *gate* is the state machine with the database's locks. Replies go into a [`Deferred`], which sends them when the
-//! database's mutex is released.
+//! A function that takes `state` runs under the database's mutex. Its replies to programs go into a [`Deferred`], which
+//! sends them when the mutex is released.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,7 +47,8 @@ use litefs_py_logic::sqlite::WalTip;
 use litefs_py_store::{Preview, TailStage};
 
 impl Database {
-    /// Proposes the commits of the group, unless an earlier proposal has no verdict yet.
+    /// Proposes the commits of the group, unless an earlier proposal has no verdict yet. If they must not be proposed,
+    /// or cannot be encoded, the group is withdrawn instead.
     pub(super) fn send_group(self: &Arc<Self>, state: &mut State, deferred: &mut Deferred) {
         let Some(tail) = self.group_tail().filter(|tail| tail.stage == TailStage::Unsent) else {
             return;
@@ -50,7 +60,7 @@ impl Database {
         // A program whose lock on an ordinary file has expired must not commit: another node may be doing its work.
         let has_lost_lock =
             move || pids.iter().any(|pid| locking::has_lost_file_lock(&this.storage, *pid));
-        // A fenced group comes from an earlier run of its application.
+        // `is_fenced` means that the commits come from an earlier run of their application, which must not write.
         let may_propose = !state.group_commit.is_fenced && !has_lost_lock();
         let built = if may_propose { self.build_group(tail.base_frame, tail.tip) } else { None };
         let Some((preview, make_commit)) = built else {
@@ -63,8 +73,9 @@ impl Database {
         };
         let limit =
             WaitLimit { has_lost_lock: Some(Arc::new(has_lost_lock)), ..self.group_wait_limit() };
-        // Unlike `submit`, this also queues an accepted transaction like another node's, which is needed if the group is
-        // withdrawn meanwhile. The queue skips the transaction if the callback has committed the tail.
+        // The group may be withdrawn before the verdict, and its pages are then gone from the WAL. With
+        // `submit_external`, an accepted transaction is also queued for applying, like another node's. The queue skips
+        // it in the usual case, in which the callback has committed the frames that are in the WAL.
         self.shared.proposer.submit_external(
             make_command,
             limit,
@@ -74,8 +85,8 @@ impl Database {
 
     /// Encodes the frames after `base_frame` up to `tip` as one transaction. Returns `None` if that fails.
     ///
-    /// The [`Preview`] has the new checksums, which the store adopts if the log accepts the transaction. The function
-    /// makes the log's command for a given id.
+    /// The result has two parts. The [`Preview`] has the new checksums, which the store adopts if the log accepts the
+    /// transaction. The closure makes the log's command, once the proposer has chosen an id for it.
     pub(super) fn build_group(
         &self,
         base_frame: u32,
@@ -108,9 +119,11 @@ impl Database {
         Box::new(move |id, event| {
             this.with_state(|state, deferred| {
                 this.on_group_outcome(state, id, event, preview.as_ref(), deferred);
+                // If no commit is left without a verdict, the group is over.
                 if state.gate.tail == Tail::Empty {
                     this.end_group(state);
                 }
+                // Writers wait for their verdict in a read of the WAL. This answers those that have it now.
                 this.answer_group_requests(state, deferred);
             });
         })

@@ -1,7 +1,13 @@
 //! Hides a database's WAL from the mount while one program uses the database file without it.
 //!
-//! That happens while a program [changes the journal mode](super::journal_mode), and when the last connection closes. The
-//! WAL is then *suspended* for that program: the mount shows no `-wal` file, and other programs cannot take SHARED.
+//! That happens while a program [changes the journal mode](super::journal_mode), and when the last connection closes.
+//! The WAL is then *suspended* for that program: the mount shows no `-wal` file, and other programs cannot take SHARED.
+//! For example, `PRAGMA journal_mode=DELETE` unlinks the WAL, and then rewrites the header with a rollback journal.
+//! Between these steps the header still says WAL, so another program that read it would open the WAL again.
+//!
+//! [`WalSuspension`] names the program. It is a field of [`State`], which is all that the database's mutex protects.
+//! The field `gate` beside it is the state machine with the database's locks, and `gate.hold` is the holder of the
+//! write lock. [`Storage`] has the database's files, and decides whether the mount shows the WAL.
 //!
 //! | What the program does | The suspension | Function |
 //! |---|---|---|
@@ -11,8 +17,6 @@
 //! | It releases SHARED ([`WalSuspension::is_ended_by`]). | Ends | `resume_wal` |
 //! | Another connection of its process opens the WAL. | Ends | `resume_wal` |
 //! | After that, it goes on writing with its journal. | Begins again | `suspend_wal_again_for_writer` |
-//!
-//! The *gate* is the state machine with the database's locks, and its `hold` is the holder of the write lock.
 
 use super::exclusive_use;
 use super::state::State;
@@ -35,8 +39,8 @@ impl WalSuspension {
         self.owner
     }
 
-    /// Sets the owner, and hides or shows the `-wal` file. It does not touch the gate or the record for a restart, so
-    /// only a daemon that is restoring those calls it directly. All others use [`State::set_wal_suspension`].
+    /// Sets the owner, and hides or shows the `-wal` file. [`State::set_wal_suspension`] calls this, and then updates
+    /// the gate and the state that is saved for a restart. Only a daemon that is restoring both calls this directly.
     pub fn set_owner(&mut self, storage: &Storage, owner: Option<Owner>) -> Result<(), StoreError> {
         self.owner = owner;
         storage.store().journal_choice().set_wal_suspended(owner.is_some());
@@ -65,7 +69,7 @@ pub fn suspend_after_wal_unlink(
     owner: Owner,
 ) -> Result<(), Errno> {
     if !state.gate.locks().is_exclusive_user(owner) {
-        // The application was killed meanwhile.
+        // The program had all of the database's locks for the unlink. It has lost them, so it was killed meanwhile.
         return Ok(());
     }
     state
@@ -101,6 +105,7 @@ impl State {
         &mut self,
         storage: &Storage,
     ) -> Result<(), StoreError> {
+        // The journal mode is a choice of each node. A node that has left WAL mode ignores a header that says WAL.
         let has_left_wal_mode = storage.store().journal_choice().has_left_wal_mode();
         let is_wal_mode =
             !has_left_wal_mode && storage.store().handles().mode_in_file()? == JournalMode::Wal;

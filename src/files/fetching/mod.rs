@@ -6,12 +6,20 @@
 //!
 //! Once a second, [`Fetcher::run_round`] does this:
 //!
-//! 1. It retries the blocks whose fetch has *failed*, and fetches those again that were found *damaged* on the disk.
-//! 2. It fetches the blocks after its *cursor*, the publication number up to which it has got.
-//! 3. It updates the report for `litefs-py status` ([`status`]).
+//! 1. [`Fetcher::retry_failed`] fetches the failed and the damaged blocks again.
+//! 2. [`Fetcher::fetch_after_cursor`] fetches the blocks after the *cursor*, the last publication number that it has
+//!    dealt with. The cursor also passes a block whose fetch fails, which is then left to step 1.
+//! 3. The functions in [`status`] count the blocks and find the unreadable files, for `litefs-py status`.
 //!
-//! [`FetchProgress`] has the cursor and the failures. The fetcher also *advertises* up to which number this node is
-//! complete. Other nodes ask for that before they change the Raft voters, so that the new voters have all blocks.
+//! | A block is | If | Listed in |
+//! |---|---|---|
+//! | *damaged* | the copy on this disk was found to be bad | the store of blocks |
+//! | *failed* | its fetch or repair has not succeeded yet | `failed` of [`FetchProgress`] |
+//! | *absent* | it is failed, and no node or backup has provided it | also `absent`, with the reason |
+//!
+//! [`Fetcher::advertise`] tells the other nodes how far this one is complete: up to the cursor, or up to 0 while it has
+//! a failed block that another node may have. They ask for that before they change the Raft voters, so that the new
+//! voters have all blocks.
 
 mod progress;
 mod status;
@@ -47,9 +55,10 @@ pub(crate) struct FetchJobState {
 
 /// Brings the published blocks to this node's disk, and knows which are missing.
 pub struct Fetcher {
+    /// Its field `blocks` has this node's store of blocks, and fetches a block from elsewhere.
     tree: Arc<Tree>,
     progress: Mutex<FetchProgress>,
-    /// The result of the last count.
+    /// The numbers for `litefs-py status`, as `count_blocks` has last found them.
     status: Mutex<BlockStatus>,
 }
 
@@ -60,7 +69,8 @@ impl Fetcher {
 
     /// Runs one round of fetching. Blocks the calling thread.
     pub(crate) fn run_round(&self, job: &mut FetchJobState) -> Result<()> {
-        // The position (transaction id and checksum) changes with each commit to the tree.
+        // The position (transaction id and checksum) changes with each commit to the tree. A round that leaves nothing
+        // missing stores it in `complete_at`, and further rounds are skipped until it changes or a block is damaged.
         let position = self.tree.position();
         if !self.tree.exists() || self.has_all_blocks() {
             return Ok(());
@@ -109,6 +119,7 @@ impl Fetcher {
                     self.progress.lock().failed.insert(id);
                     again.push(block);
                 }
+                // It has failed before, and its retry is not due yet.
                 Some(_) => {}
             }
         }

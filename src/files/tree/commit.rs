@@ -1,11 +1,21 @@
-//! Commits a change of the tree, the internal SQLite database of all ordinary files, through the Raft log.
+//! Commits a change of the [`Tree`], the internal SQLite database of all ordinary files, through the Raft log.
 //!
-//! The SQL runs on a private connection, whose written pages stay in memory. These pages are then proposed to the log.
-//! If the log refuses them, because another node's proposal came first, the SQL runs again.
+//! The daemon writes this database itself, hence the `Own` in the names of the types that it uses for that. The
+//! caller's SQL, `work`, runs on a private connection, whose written pages stay in memory until the log accepts them.
 //!
-//! Not every change comes this way. A `mkdir` in the directory of an application, for example, becomes a *record*: a
-//! short description, which each node replays on top of the stored tree, in memory. The next proposal takes the pages
-//! that the records have changed along, which is called *folding* them. The steps for that are in [`super::fold`].
+//! Some changes take a faster way. A `mkdir` in the directory of an application, for example, becomes a *record*: a
+//! short description, which each node replays in memory on top of the stored tree. Every commit also stores the pages
+//! that the records have changed, which is called *folding* them ([`super::fold`]). With them it stores *marks*, the
+//! number of the last folded record of each node and directory, so that no record is replayed twice.
+//!
+//! [`Tree::commit`] takes the tree's write lock, and makes an attempt ([`Tree::try_to_commit`]):
+//!
+//! 1. [`Tree::build_proposal`] folds the records, and runs `work`.
+//! 2. If pages were written, the attempt waits for the applications' earlier commits, which it must not overtake.
+//! 3. It checks that the SQL has seen the newest tree, and that the tree has room to grow.
+//! 4. [`Tree::propose`] sends the pages to the log. If that accepts them, this node drops its folded records.
+//!
+//! If step 3 finds the tree outdated, or the log refuses because another node came first, `commit` begins again.
 
 use std::sync::atomic::Ordering;
 
@@ -43,9 +53,9 @@ enum Written {
 struct Proposal {
     /// The records that it folds.
     fold_input: FoldInput,
-    /// Identifies the changed names and entries, for which the other nodes drop their caches.
+    /// A number for each changed name and entry. The other nodes drop what they have cached for these.
     changed_keys: Vec<u64>,
-    /// Says up to which record the stored tree will have this node's records, which can then be dropped.
+    /// The marks that the stored tree will have. After the commit, this node drops its records up to them.
     marks_after_commit: Marks,
     written: Written,
 }
@@ -90,7 +100,9 @@ impl Tree {
         if !matches!(written, Written::Nothing) {
             self.wait_for_write_behind_commits()?;
         }
-        // This applies even if nothing was written, because `work` may have decided that by an outdated tree.
+        // Only the node that runs an application makes records in its directory. If that right has moved or ended
+        // during the attempt, the SQL may have missed the last records. This is checked even if nothing was written,
+        // because `work` may have found nothing to do only for lack of those records.
         if self.may_have_missed_records(&fold_input) {
             return Ok(Attempt::Outdated);
         }
@@ -103,6 +115,8 @@ impl Tree {
             self.check_growth(transaction.pages, reserve_bytes)?;
         }
 
+        // The log may not have this node's latest records yet. The other nodes then learn of those changes only through
+        // this proposal, so it has to name their keys too.
         changed_keys.extend(keys_of_uncommitted_records(&fold_input));
         changed_keys.sort_unstable();
         changed_keys.dedup();
@@ -145,7 +159,6 @@ impl Tree {
         changed_keys: Vec<u64>,
         marks_after_commit: &Marks,
     ) -> Result<Attempt> {
-        // The tree is one of the databases that the daemon writes itself, hence the `Own` in these names.
         let outcome = self.databases.own_databases().commit(
             &self.name,
             reservation,

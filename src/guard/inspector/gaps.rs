@@ -1,11 +1,22 @@
 //! Looks for *gaps*: things that a failover would lose, or that the guard does not control. A gap is only a warning.
 //!
 //! The *guard*, the process that supervises the application on this machine, calls [`GapSearch::find`] every few
-//! seconds. Some gaps can exist at any time, such as a port that has survived a kill. Others can be seen only while an
-//! *instance* (the running application) is ready, such as data that it writes outside the replicated mount.
+//! seconds. That looks for the gaps below, in this order. The last three are looked for only while an *instance* (the
+//! running application) is ready for clients.
 //!
-//! The [`Payload`] is the command, the units or the Compose project. The [`Heartbeat`] has the guard's report to the
-//! leader, and the events that the guard's other tasks leave for this search.
+//! | Gap | Found by |
+//! |---|---|
+//! | The kernel cannot keep the application from writing outside the replicated mount. | `warning_if_unconfined` |
+//! | The containers were changed, and the guard had to undo that. | [`undone_change_gap`] |
+//! | The user has edited a file of which the containers read a copy. | [`describe_outdated_copy`] |
+//! | A port still answers after the application was killed. | [`surviving_port_gap`] |
+//! | Another machine has the application's IP address too. | [`address_conflict_gap`] |
+//! | The application's directory on the mount stays empty. | [`GapSearch::empty_directory_gap`] |
+//! | The application has data outside the mount. | [`GapSearch::outside_mount_gaps`] |
+//!
+//! The [`Inspector`] lends the search the guard's settings and two more things. The [`Payload`] is what the guard runs:
+//! a command, systemd units or a Compose project. The [`Heartbeat`] has the guard's report to the Raft leader, with its
+//! `findings`, and the events that the guard's other tasks leave for this search.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +66,8 @@ impl GapSearch {
         Self { ready: None, left_behind: LeftBehind::new(), has_seen_files: false }
     }
 
-    /// Returns a sentence for the user about each gap. `reverted_change` is the last change that the guard has had to undo.
+    /// Returns a sentence for the user about each gap. In `reverted_change`, the caller keeps the last change of the
+    /// containers that the guard has undone, from one call to the next.
     pub async fn find(
         &mut self,
         inspector: &Inspector<'_>,
@@ -126,6 +138,7 @@ impl GapSearch {
 /// If this machine has the application's floating IP address, asks the network whether another one has it too.
 async fn address_conflict_gap(inspector: &Inspector<'_>) -> Option<String> {
     let address = inspector.address?;
+    // Only the machine that is meant to have the address asks. The time until which it has it does not matter.
     let _holds_address_until = inspector.heartbeat.active_until()?;
     // `rival` is the hardware address of a machine that answers.
     let rival = address.find_lasting_conflict().await.ok()??;
@@ -172,6 +185,7 @@ fn describe_outdated_copy(payload: &Payload) -> Option<String> {
     // A project that runs from a copy has two directories, and the copy comes first.
     let directories: Vec<_> = payload.project()?.directories().collect();
     let [copy, original] = directories[..] else { return None };
+    // `frozen` lists the paths that the containers only read, as `app add` or `app update` has observed them.
     let read_only_paths = &payload.mode.observation()?.frozen;
     let changed = frozen::first_changed(read_only_paths, original, copy)?;
     Some(format!(
@@ -190,8 +204,9 @@ fn lacks_data(settings: &Settings, payload: &Payload) -> bool {
         programs::RECORD_FILE,
     ]
     .map(|name| settings.app_directory().join(name));
-    // An empty directory is expected if the application has no paths to replicate (`places`), and the user was told so
-    // when adding it (`may_lack_data`). But a command without such paths (`is_plain`) writes to the directory directly.
+    // An application is stateless if it has no paths to replicate (`places`), and `app add` has told the user so
+    // (`may_lack_data`). Its directory is then expected to be empty. The exception is a bare command (`is_plain`),
+    // which needs no such paths, because it writes straight into the directory.
     let is_stateless =
         payload.mode.policy().may_lack_data && payload.places.is_empty() && !payload.is_plain();
     !is_stateless && !has_files(&settings.app_directory(), &guards_own_files)

@@ -1,16 +1,26 @@
 //! Makes an application's replicated data appear where the application expects it.
 //!
-//! A *place* is a directory or a file that the application expects at a *usual path*, such as `/var/lib/gitea`, but that
-//! is kept in its directory on the replicated mount. The [`Payload`] is the application's command, units or Compose
-//! project. The *guard*, the process that supervises it, calls [`Payload::prepare`] before each start, and
-//! [`Payload::unbind`] after each run. Who bind-mounts the places depends on the application:
+//! A *place* is a directory or a file that the application expects at a *usual path*, such as `/var/lib/gitea`, but
+//! that is kept in its directory on the replicated mount. The *guard* is the process that supervises the application.
+//! Its [`Payload`] describes what it runs (`kind`: a command, systemd units or a Compose project), and lists the
+//! `places`.
+//!
+//! `litefs-py app add` can *take over* an application that the user has installed. It then owns its usual paths on each
+//! machine, even while it runs elsewhere. For such an application:
+//!
+//! - `takeover_directory` is the local directory in which [`UsualPaths`] keeps the list of those paths.
+//! - `mode.adopted()` is what `app add` has observed, such as the owners and modes of the directories above them.
+//! - [`Payload::set_aside_own_files`] clears the usual paths of what this machine had there.
+//!
+//! For any application, the guard calls [`Payload::prepare`] before each start, and [`Payload::unbind`] after each run.
+//! The first row that applies says who bind-mounts the places:
 //!
 //! | Application | Who mounts its places |
 //! |---|---|
-//! | *Taken over* from the user by `litefs-py app add` (it has a `takeover_directory`) | [`UsualPaths`] |
-//! | Any other Compose project | Docker |
-//! | A clone for tests | The clone, in its own mount namespace |
-//! | Any other command or service | The guard, over whatever is at the usual paths |
+//! | Taken over | [`UsualPaths`] |
+//! | A Compose project | Docker |
+//! | A *clone*, a test copy of another application (`is_clone`) | The clone, in its own mount namespace |
+//! | A command or a service | The guard, over whatever is at the usual paths |
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -30,6 +40,7 @@ impl Payload {
     /// unless `app add` has taken the application over.
     pub async fn set_aside_own_files(&self) -> Result<(), GuardError> {
         let Some(takeover_directory) = self.takeover_directory.clone() else { return Ok(()) };
+        // This leaves out only Docker's anonymous volumes.
         let mut places: Vec<_> =
             self.places.iter().filter(|place| place.has_path_or_volume_name()).cloned().collect();
         // First create what this machine lacks: the Docker volumes, and the parent directories of the usual paths.
@@ -83,7 +94,8 @@ impl Payload {
     /// Creates the places in `data`, the application's directory on the mount, gives them to the right owners, and
     /// bind-mounts them where the application expects them. This call blocks.
     pub fn prepare(&self, data: &Path) -> io::Result<()> {
-        // Create the places. A project's volumes may also be within one of them, so those are created too.
+        // Create the places. `layout.moved` has the volumes of a Compose project that are kept on the mount. Such a
+        // volume may lie within a place, so each is created too.
         self.create_directory(data)?;
         let volumes =
             self.compose_layout.as_deref().into_iter().flat_map(|(_, layout)| &layout.moved);
@@ -102,7 +114,8 @@ impl Payload {
             }
         }
 
-        // Create what the application expects beside its data.
+        // Create what the application expects beside its data. If its writes are confined to some paths, those come
+        // first.
         if let Some(writable) = self.confinement.writable() {
             writable.create_missing(self.user.as_ref())?;
         }

@@ -1,7 +1,17 @@
 //! Fuzz targets for [`WalCapture`] and [`JournalCapture`], which find the commit points in SQLite's file operations.
 //!
-//! `tests/fuzz` calls [`wal`] and [`journal`] with arbitrary bytes, which are read as a sequence of operations on a
-//! database's files. A panic is a finding. [`wal_seeds`] and [`journal_seeds`] give the fuzzer its first inputs.
+//! A *capture* sees each write of a transaction before it is carried out. It either passes the write on, or reports it
+//! as the *commit point*, the write that would commit the transaction. The daemon withholds that write until the
+//! cluster has committed, so a missed commit point would let readers see data that may be lost.
+//!
+//! `tests/fuzz` calls two targets with arbitrary bytes, which [`Operations`] reads as a sequence of file operations. A
+//! panic is a finding.
+//!
+//! - [`wal`] keeps a simulated WAL. For each write, it compares the capture's answer with what SQLite's recovery would
+//!   find committed before and after the write ([`committed`]).
+//! - [`journal`] keeps no files, and checks only the list of pages that the capture reports for each commit.
+//!
+//! [`wal_seeds`] and [`journal_seeds`] give the fuzzer its first inputs.
 
 #![allow(clippy::missing_panics_doc)] // a panic is what is looked for
 
@@ -102,6 +112,7 @@ pub fn wal(bytes: &[u8]) {
     let mut end: Option<WalTip> = None;
     let mut headers = 0;
     for Operation { kind, small, offset, data } in Operations(bytes).take(300) {
+        // First turn the operation into one write to the WAL.
         let kind = kind % WAL_KINDS;
         let (offset, data): (u64, Vec<u8>) = match kind {
             // These leave the header alone, because changing it could make old frames valid again.
@@ -145,6 +156,8 @@ pub fn wal(bytes: &[u8]) {
         if offset as usize + data.len() > MAX {
             return;
         }
+        // Then ask the capture, and count the committed frames before and after the write. A write that the capture
+        // refuses is not carried out.
         let before = committed(&file).map_or(0, |tip| tip.frame);
         let event = capture.on_write(&file.as_slice(), offset, &data);
         let Ok(event) = event else { continue };
@@ -198,10 +211,12 @@ pub fn wal_seeds() -> Vec<Vec<u8>> {
 /// within the database. The first two bytes give the database's page size and its number of pages.
 pub fn journal(bytes: &[u8]) {
     let Some((&[size, pages], rest)) = bytes.split_first_chunk::<2>() else { return };
+    // The page size is unknown, as in an empty database, or one of 512 to 65,536 bytes.
     let page_size = (size % 9).checked_sub(1).map(|shift| 512_u32 << shift);
     let shape = DatabaseShape { page_size, pages: pages.into() };
     let mut capture = JournalCapture::begin(shape, &[]);
     for Operation { kind, small, offset, data } in Operations(rest) {
+        // The shift lets an offset of 16 bits reach far beyond any real database.
         let far = offset << (small % 48);
         let event = match kind % JOURNAL_KINDS {
             WRITE_DATABASE => capture.db_write(far, data),
@@ -212,6 +227,8 @@ pub fn journal(bytes: &[u8]) {
         };
         if let JournalEvent::CommitPoint(commit) = event {
             assert!(commit.dirty.is_sorted_by(|a, b| a < b), "pages that do not rise");
+            // `dirty` has the pages that were written. `changed` lists the pages to replicate if the database has
+            // `pages` pages after the commit, so several sizes are tried.
             for pages in [0, 1, commit.pages_before, 70_000] {
                 let changed: Vec<u32> = commit.changed(pages).take(1000).collect();
                 assert!(changed.is_sorted_by(|a, b| a < b));

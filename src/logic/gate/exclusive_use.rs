@@ -1,11 +1,25 @@
-//! Handles *exclusive use*: an application wants a database in WAL mode to itself.
+//! Grants and ends *exclusive use*: an application has a database in WAL mode to itself.
 //!
-//! SQLite then asks for an exclusive lock on the whole SHARED range of the database file. It has one of two purposes:
+//! The [`Gate`] is the state machine that decides the lock requests for one database on this node. It does no I/O: a
+//! handler puts its answer and any other work for the daemon into a [`Step`]. This file uses these fields of the gate:
 //!
-//! - **To end the WAL,** because the last connection closes or the journal mode changes. That concerns only this node.
-//! - **To write** with `locking_mode=EXCLUSIVE`. The application then needs the *cluster lock* like any writer, which is
-//!   the leader's permission for this node to write. It never unlocks, so all its transactions run in one *hold*, the
-//!   [`Gate`]'s record of who has the write lock.
+//! - `locks` has the byte-range locks of the applications and of the daemon.
+//! - `hold` says who has the write lock, and in which [`Phase`] that writer's transaction is.
+//! - `queue` has the transactions of other nodes that are not in the files yet. `applying` is set while the daemon
+//!   writes to the files.
+//! - `visible_index` is the last Raft log entry of this database that a new reader sees.
+//!
+//! SQLite asks for exclusive use with an exclusive lock on the whole SHARED range of the database file.
+//! [`Gate::handle_exclusive_use_request`] tells its two purposes apart:
+//!
+//! - **To end the WAL,** because the last connection closes or the journal mode changes. That concerns only this node
+//!   ([`Gate::handle_request_to_end_wal`]).
+//! - **To write** with `locking_mode=EXCLUSIVE`. Like any writer, the application then needs the *cluster lock*, which
+//!   is the leader's permission for this node to write.
+//!
+//! [`Gate::downgrade_to_shared`] ends exclusive use. Until then, a writer does not unlock, so no lock request marks the
+//! start of its next transaction. The daemon calls [`Gate::next_transaction`] instead. That function and
+//! [`Gate::writes_alone`] also serve a rollback journal, with which SQLite can keep its EXCLUSIVE lock in the same way.
 //!
 //! # Rules
 //!
@@ -45,8 +59,9 @@ impl Gate {
         if self.locks.is_exclusive_user(request.owner) {
             return step.answer(id, Answer::Granted);
         }
-        // RESERVED is the write lock of a rollback journal, and nobody takes it in WAL mode. So its holder began before the
-        // database had a WAL, and another connection of its process has written to one since.
+        // RESERVED is the write lock of a rollback journal, and nobody takes it in WAL mode. So its holder began a
+        // transaction before the database had a WAL, and another connection of its process has written to a WAL since.
+        // While that transaction with a journal is open, nobody may have the WAL to itself.
         if self.locks.is_reserved() {
             return step.answer(id, Answer::Busy);
         }
@@ -78,7 +93,8 @@ impl Gate {
                 step.effects.push(Effect::SendTail);
                 self.wait_for_daemon_up_to(END_WAL_TIMEOUT, id, request, step);
             }
-            // The daemon is writing another node's transaction into the files.
+            // The daemon is writing another node's transaction into the files. This wait has the usual limit of a lock
+            // request (`step.conditions.lock_wait`).
             LockOwner::Daemon(_) if self.applying.is_some() => {
                 self.wait_for_daemon(id, request, step);
             }
@@ -93,7 +109,7 @@ impl Gate {
         request.is_to_read() && self.locks.is_exclusive_user(request.owner)
     }
 
-    /// Ends exclusive use, and with it the application's hold if it has one for writing to the WAL.
+    /// Ends exclusive use. If the application has the write lock of the WAL, its `hold` ends too.
     pub(super) fn downgrade_to_shared(
         &mut self,
         id: RequestId,
@@ -114,8 +130,11 @@ impl Gate {
         self.after_release(step);
     }
 
-    /// Begins another transaction of exclusive use under the same hold. `file` is the one with the write lock: `Shm` in
-    /// WAL mode, and otherwise the database file.
+    /// Begins the next transaction of a writer that has kept the write lock. If its previous transaction is committed,
+    /// the phase goes back to `Writing`. Any other phase stays.
+    ///
+    /// `file` has the write lock from now on: `Shm` (the wal-index) in WAL mode, and otherwise the database file. It
+    /// differs from `hold.file` if the writer has changed the journal mode.
     pub fn next_transaction(&mut self, file: LockFile) {
         let Some(hold) = &mut self.hold else { return };
         if let Phase::Committed { index } = hold.phase {
@@ -126,6 +145,8 @@ impl Gate {
             hold.phase = if self.queue.is_empty() { Phase::Writing } else { Phase::Doomed };
         }
         hold.file = file;
+        // A writer that has just switched to WAL mode has locked only the database file. It gets the locks of the
+        // wal-index too, and so has exclusive use.
         if file == LockFile::Shm
             && let LockOwner::App(owner) = hold.owner
         {
@@ -133,8 +154,8 @@ impl Gate {
         }
     }
 
-    /// Whether `hold` belongs to an application that has the database to itself. Unlike exclusive use, that includes one
-    /// that has SQLite's EXCLUSIVE lock with a rollback journal.
+    /// Whether the writer in `hold` is an application with SQLite's EXCLUSIVE lock on the database file. In WAL mode,
+    /// that is exclusive use. The result is also true for that lock with a rollback journal.
     pub fn writes_alone(&self, hold: &Hold) -> bool {
         hold.application().is_some_and(|owner: Owner| self.locks.holds_exclusive_lock(owner))
     }

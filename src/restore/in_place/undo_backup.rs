@@ -1,6 +1,9 @@
 //! Makes the *undo backup*: a backup of the data that a restore in place will replace, so that another restore can undo
 //! this one. The path that is restored is the *root*.
 //!
+//! A restore calls [`UndoBackup::back_up_root`] before its first change. Programs may go on committing after that, so
+//! it also calls [`UndoBackup::back_up_database`] when it has the write lock of a database that it will replace:
+//!
 //! | The root is           | Before the first change | Under each database's write lock        |
 //! |-----------------------|-------------------------|-----------------------------------------|
 //! | one existing database | nothing                 | it is backed up                         |
@@ -36,6 +39,7 @@ pub struct UndoBackup<'a> {
     pub node: &'a dyn Undo,
     pub options: Options,
     pub observer: &'static dyn RestoreObserver,
+    /// The files and databases that the restore has to write.
     pub changes: &'a ChangeSet<'a>,
     /// The paths whose backup is damaged. Whatever the mount has there stays.
     pub skipped: &'a Damage,

@@ -4,8 +4,15 @@
 //! database when SQLite first opens it, which is slow and would delay the application's start. So [`Mirror::convert`]
 //! has that done in advance. Later passes then update the database page by page, through a [`DatabaseCopy`].
 //!
-//! `from` is the original, `to` is the copy, and an [`Entry`] is the state of one file as a pass has found it. An entry
-//! is *settled* if any later change is certain to show in its timestamps.
+//! The mirror's `from` is the original, and `to` is the copy. An [`Entry`] is the state of one file of the original as
+//! a pass has found it: its metadata, and the hashes of the blocks that were copied. It is *settled* if any later
+//! change is certain to show in its timestamps. Only then may a pass skip the file.
+//!
+//! The mirror keeps a database in one of two maps, by its relative path:
+//!
+//! 1. At first, it is in `copied`, like any ordinary file. [`Mirror::large_databases`] picks the candidates there.
+//! 2. [`Mirror::convert`] moves it to `converted`, and each pass calls [`Mirror::update_converted`] for it.
+//! 3. If such an update fails, the copy is removed, and the pass copies the database as an ordinary file again.
 
 use std::collections::BTreeMap;
 use std::fs::Metadata;

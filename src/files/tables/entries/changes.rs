@@ -1,11 +1,14 @@
 //! Makes, changes, moves and removes the rows of `entries`, the directory hierarchy of the mount.
 //!
-//! The table belongs to the *tree*, the replicated SQLite database of all ordinary files. A row has its directory
-//! (`parent`), its name and its attributes. Two kinds of row are special:
+//! The table belongs to the *tree*, the replicated SQLite database of all ordinary files. [`Entries`] is that table
+//! within one SQL transaction. A row has its directory (`parent`), its name and its attributes, and an [`Entry`] is a
+//! row in memory. Its `version` rises with each new content, and its `stamp` lets a writer recognise its own change.
+//! The table `totals` counts the entries. Two kinds of row are special:
 //!
 //! - A file with several names has one row of its own. Each further name is a *hard link*: a row with the mode 0, whose
-//!   column `version` is reused for the id of the file's own row. An [`Entry`] that was found by such a name has the
-//!   link's parent and name, and the link's id in `link_row`.
+//!   column `version` is reused for the id of the file's own row. After `ln a b`, say, `a` is row 7, and `b` is row 9
+//!   with `version` 7. Looking up `b` gives an [`Entry`] with the `id` 7 and its attributes, the parent and name of row
+//!   9, `link_row` 9, and `extra_names` 1.
 //! - A removed entry stays for a moment under the parent [`REMOVED`], for programs that have just looked it up. Its
 //!   name is then its id, because names must be unique.
 //!
@@ -114,6 +117,7 @@ impl Entries<'_> {
         self.update(&mut row)?;
         // This updates the file's change time.
         self.update(&mut file.clone())?;
+        // This turns the link's row into the file's entry under the new name.
         self.follow(row)
     }
 
@@ -235,6 +239,7 @@ impl Entries<'_> {
     /// It refuses to move a directory into itself. The kernel checks that too, but two nodes can move two directories
     /// into each other at the same time.
     pub fn rename(&self, entry: &Entry, parent: FileId, name: &[u8]) -> Result<()> {
+        // `lineage` lists the new parent and the directories above it.
         if self.lineage(parent)?.iter().any(|(id, _)| *id == entry.id) {
             cov_mark::hit!(move_into_itself_is_refused);
             return Err(Errno(libc::EINVAL));

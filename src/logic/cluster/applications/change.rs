@@ -12,11 +12,23 @@
 //! 4. If the holder falls silent instead, `Expire` ends its grant. Its instance may still be running, so the node's
 //!    writes to the directory are blocked until its guard confirms that the instance is gone (`UnblockWrites`).
 //!
-//! For each node, an application's `first_transactions` has the id from which its writes are accepted, or `None` while
-//! they are blocked.
+//! [`Applications`] is the replicated state that these entries change. [`Applications::change`] checks an entry against
+//! it, and [`Application::apply_step`] then changes these fields of one [`Application`]:
 //!
-//! An *operation* is an update, rollback or restore that is under way. It belongs to the application's *history* of
-//! releases, and [`super::steps`] applies its entries.
+//! | Field | Meaning |
+//! |---|---|
+//! | `goal` | Whether the application is meant to run. |
+//! | `guards` | The nodes whose guard is able to run it. |
+//! | `grant` | The holder, if any. Its `epoch` is the index of the log entry that has made the grant. |
+//! | `planned_move` | The node that is to get the next grant. The holder has to give its own up. |
+//! | `failures` | How often it has failed on each node since it last ran well. |
+//! | `first_transactions` | For each node, the first transaction that may write the directory. `None` blocks all. |
+//! | `version` | The application's version that was last allowed to start. |
+//! | `instances` | The grants of an application that runs on every machine, in place of `grant`. |
+//! | `index` | The log entry that has last changed it. The next step must name this as its `base`. |
+//!
+//! Beside each application, `histories` keeps its *history*: its releases, and the *operation* (an update, rollback or
+//! restore) that is under way. [`super::steps`] applies the entries of an operation.
 //!
 //! The order of all fields and variants in this file is part of the formats of the log and of the state.
 
@@ -191,7 +203,8 @@ impl Applications {
         Ok(())
     }
 
-    /// Drops the history of an application that is forgotten or created anew, unless it is still needed.
+    /// Drops the history of an application that is forgotten or created anew. It stays in two cases: an operation is
+    /// under way, or none of its releases has ever taken effect.
     fn forget_history(&mut self, name: &str) {
         let Some(history) = self.histories.get_mut(name) else { return };
         if history.operation.is_some() {
@@ -200,9 +213,9 @@ impl Applications {
         if history.releases.iter().any(Release::has_taken_effect) {
             self.histories.remove(name);
         } else {
-            // The history records only a failed attempt to add the application. The machine that made the attempt has stopped
-            // the application's earlier installation, and may still need the history to restart that. Guards whose definition
-            // is older than `revision` may not run, so 0 admits them all again.
+            // The history records only a failed attempt to add the application. The machine that made the attempt has
+            // stopped the application's earlier installation, and may still need the history to restart it.
+            // A guard may not run a definition that is older than `revision`. So 0 admits all guards again.
             history.revision = 0;
         }
     }
@@ -268,8 +281,8 @@ impl Application {
         self.index = index;
     }
 
-    /// Whether the application stays on this node once it is the holder, instead of returning to a preferred node. It
-    /// does if an operator has requested the move here, or the application has failed somewhere.
+    /// Whether a grant for this node would be *pinned*: the application stays here, instead of returning to a preferred
+    /// node. That is so if an operator has requested the move here, or the application has failed somewhere.
     pub(super) fn would_be_pinned_on(&self, node: NodeId) -> bool {
         let is_requested =
             self.planned_move.is_some_and(|planned| planned.is_requested && planned.to == node);
@@ -304,7 +317,8 @@ impl Application {
 
     /// Gives the application a goal that stops it, and arranges that it later starts where it ran.
     pub(super) fn stop_with_goal(&mut self, goal: Goal) {
-        // A planned move decides where the next grant goes, and a requested one pins that grant.
+        // Plan a move to the present holder, unless a move is planned already, so that the next grant goes there. A
+        // pinned grant becomes a requested move, which pins the next grant too.
         let return_to = |grant: Grant| Move { to: grant.node, is_requested: grant.is_pinned };
         self.planned_move = self.planned_move.or(self.grant.map(return_to));
         self.goal = goal;

@@ -120,9 +120,10 @@ impl DirectoryLocks {
         self.sightings.lock().insert(key, Sighting { lock, relied_on_at: Instant::now() });
     }
 
-    /// Whether the node has taken this lock in the cluster, and has not released it. That stays true if the node has lost
-    /// it since, as in a network partition. So it is not taken again, and the check for lost locks that precedes each
-    /// commit makes the process's changes fail.
+    /// Whether the node has taken this lock in the cluster, and has not released it.
+    ///
+    /// The result stays true if the node has lost the lock since, as in a network partition. A lost lock is therefore
+    /// not taken again. Each commit first checks for lost locks, so the process's changes fail.
     fn was_acquired(&self, key: Locker) -> bool {
         self.files.locks.has_lock(|other, _| *other == key)
     }
@@ -145,7 +146,8 @@ impl DirectoryLocks {
             !may_write(&request.operation) || self.note_use_and_check(self.assumed_locks())
         } else {
             let survey = self.descriptors.known_locks(request.thread);
-            // The survey misses the locks of processes whose descriptors were not searched yet, or cannot be read.
+            // The *survey* lists the locks that the thread is known to work under. It misses those of the processes
+            // whose descriptors were not searched yet (`unscanned`), or cannot be read (`hidden`).
             let is_survey_complete = survey.unscanned.is_empty() && survey.hidden.is_empty();
             is_survey_complete && self.note_use_and_check(survey.locks)
         };

@@ -1,9 +1,18 @@
 //! What the rest of the node does with the application instances on this machine: connect clients to them, restart
 //! them, and end them when the node stops.
 //!
-//! An instance runs under a *grant* from the Raft leader, whose number is its *epoch*. The node never touches an instance
-//! itself. It learns the instance's state from the reports of its *guard*, the process that supervises it, and gives
-//! orders in the answers to those reports.
+//! An *instance* is a running application. It runs under a *grant* from the Raft leader, whose number is its *epoch*.
+//! The node never touches an instance itself. It learns the instance's state from the reports of its *guard*, the
+//! process that supervises it, and gives orders in the answers to those reports.
+//!
+//! [`Guards`] is the node's state for all guards on this machine. `by_name` has each guard's last report, and
+//! `coordinator.applications()` has the grants as the Raft log knows them. The methods here serve three purposes:
+//!
+//! - **Clients.** [`Guards::instance_port`] says where to connect one, and [`Guards::barrier`] waits until the instance
+//!   would see all earlier commits.
+//! - **Restarts.** [`Guards::request_restart`] puts a random id into `restarts`, from which the answers to the guard
+//!   take it. [`Guards::has_restarted`] looks for that id in the guard's report.
+//! - **The node's stop.** [`Guards::stop_instances`] sets `is_mount_ending`, so that each guard is told to stop.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -131,8 +140,9 @@ impl Guards {
         }
     }
 
-    /// Returns an application whose grant this node still has, and whose release is worth waiting for. Even with a dead
-    /// guard it is, because the grant then expires. Without a quorum no grant can be released, so the result is `None`.
+    /// Returns an application whose grant this node still has, and for which the stop should wait. The wait makes sense
+    /// even if the guard is dead, because the grant then expires. Without a quorum no grant can end, so the result is
+    /// `None`.
     fn held_application(&self) -> Option<String> {
         let applications = self.coordinator.applications();
         let own_id = self.context.peers.own_id();
