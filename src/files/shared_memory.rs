@@ -5,18 +5,24 @@
 //! program on a second node sees an old copy of that memory. So the memory belongs to the node that had the lock first.
 //!
 //! A program on the second node *joins*: it takes a shared lock that the first node has too. That alone is harmless, so
-//! the daemon watches what it does next, with a [`Sharing`] state in the *draft*, the local state of the open file:
+//! the daemon watches what the program does next. It keeps a [`Sharing`] state in the *draft*, which is this node's
+//! state of an open file, with its handles and uncommitted writes. The state begins as `NotJoined`:
 //!
 //! 1. [`note_first_lock`] sets `Sharing::Joined` when a program joins, and could map the file. It takes that back when
 //!    the same lock owner later locks the file anew without joining.
 //! 2. [`note_store`] sets `Sharing::StaleMemory` when the file is then changed through a mapping. This lasts until the
 //!    file is closed, and nothing of it is committed as the file's next version.
-//! 3. [`check_reader_registration`] refuses the lock by which a program that has joined and mapped the file would
-//!    register as a reader. [`check_write`] refuses writes to the data files in the same directory, by any local
-//!    program that has locked and mapped the file, because all of them share this node's copy of the memory.
+//!
+//! Two checks read that state:
+//!
+//! - [`check_reader_registration`] refuses the lock by which a program that has joined and mapped the file would
+//!   register as a reader.
+//! - [`check_write`] refuses writes to the data files in the same directory. It does so for any local program that has
+//!   locked and mapped the file, because all of them share this node's copy of the memory.
 //!
 //! A [`Locker`] is the owner of file locks on one file, and its [`Holder`] is the process and the FUSE handle behind
-//! it. Several versions of a file can be open on a node, each as an [`OpenFile`] with a draft of its own.
+//! it. The locks of all nodes are rows of the [`Tree`], the replicated database of files, and [`HeldLocks`] has those
+//! of this node. Several versions of a file can be open on a node, each as an [`OpenFile`] with a draft of its own.
 //!
 //! # Rules
 //!

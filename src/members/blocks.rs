@@ -10,6 +10,9 @@
 //! 1. `first_choice_with_blocks` picks a set of new voters in which a quorum has all blocks so far.
 //! 2. `announce_voters` names that set in the tree, so that later blocks go to a quorum of it too, and checks again.
 //! 3. The caller changes the voters in Raft. If it does not, `withdraw_announced_voters` takes the announcement back.
+//!
+//! [`MembershipManager`] carries out all changes of the cluster's members. This file reads and writes the tree through
+//! its `files.retention`, and asks the nodes for their progress through `blocks`, this node's store of blocks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -58,9 +61,9 @@ fn has_quorum_with_blocks(
 }
 
 impl MembershipManager {
-    /// `choices` are the possible sets of new voters, the best first. Returns the index of the first one in which a
-    /// quorum has all blocks so far. This announces nothing to writers, so a candidate that cannot store blocks does
-    /// not hold them up.
+    /// `choices` are the possible sets of new voters, the best first. Returns the index of the first set in which a
+    /// quorum has all blocks so far. Writers are not told of these sets, so a candidate that cannot store blocks does
+    /// not delay any write.
     pub(super) async fn first_choice_with_blocks(
         &self,
         choices: &[Voters],
@@ -141,8 +144,8 @@ impl MembershipManager {
         format!("a quorum of the new voters needs all large files, but {}", faults.join(" and "))
     }
 
-    /// Tells the block store which members are being removed. When it fetches a block that only such a member could have,
-    /// and that is unreachable, the block counts as lost. Otherwise a dead member could never be replaced.
+    /// Tells the block store which members are being removed. If only such a member could have a block, and that member
+    /// is unreachable, the store counts the block as lost. Otherwise a dead member could never be replaced.
     pub(super) fn report_leaving_to_block_store(&self) {
         let state = self.raft.state();
         let leaving = state.registry().nodes().iter().filter(|(_, node)| !node.stays());

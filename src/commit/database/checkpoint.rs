@@ -1,25 +1,35 @@
 //! Runs the daemon's checkpoints, which copy the WAL's pages into the database file.
 //!
-//! The daemon checkpoints with its bundled SQLite, whose settings no program can weaken. There are
-//! three occasions, and all lead to [`Database::run_checkpoint`]:
+//! A [`Database`] is one replicated database on this node. Its `storage` has the files, and `shared` has the node's
+//! settings. The mutex `state` holds the *gate*, the state machine that grants SQLite's locks to programs, and the lock
+//! `requests` that wait for its answer.
+//!
+//! The daemon checkpoints with its bundled SQLite, whose settings no program can weaken. There are three occasions:
 //!
 //! - The WAL has grown, or is read often ([`Database::checkpoint_now`]).
 //! - A program asks for SQLite's checkpoint lock ([`Database::checkpoint_before_granting_lock`]).
 //! - The Raft log is about to be purged ([`Database::make_durable`]).
 //!
-//! The caller first takes a [`CheckpointTurn`], never under the database's mutex. All calls may block.
+//! Each first takes a [`CheckpointTurn`] from `checkpointer`, never while it holds `state`. The turn is a mutex inside
+//! the daemon, and is not SQLite's checkpoint lock. Then [`Database::run_checkpoint`] takes three steps:
+//!
+//! 1. `try_drain_tail` waits for the *tail* to go. Some commits are written to the WAL before the Raft log has accepted
+//!    them. They are *pending*, and their frames are the tail.
+//! 2. `run_passive_checkpoint` copies as many pages as the readers allow.
+//! 3. `restart_busy_wal` pauses the writers for a moment, if they would keep the WAL growing.
+//!
+//! All calls may block.
 //!
 //! # Rules
+//!
 //! - **The file is never ahead of the log.** The Raft log's commit index is durable before pages are copied, so the log
 //!   replays at least what the file has. The store's `checkpoints().run` syncs that index first. A program's SQLite also
 //!   copies pages once it has the checkpoint lock, so the index is synced again before that program's first write.
 //! - **The log is purged last:** after the pages are copied, and the file, its directory and the store's metadata are
 //!   synced. Pages that a reader keeps out of the file are saved in a side file instead.
-//! - **No checkpoint while there is a tail.** Some commits are written to the WAL before the log has accepted them, as
-//!   with write-behind. They are *pending*, and their frames are the *tail*. While there is one, the *gate* (the state
-//!   machine with the database's locks) keeps SQLite's checkpoint lock taken. So nothing is copied, the WAL is not
-//!   restarted, and no program gets the database to itself. Otherwise the file would get pages that the log lacks, or a
-//!   pending frame would be overwritten before it is sent.
+//! - **No checkpoint while there is a tail.** The gate keeps SQLite's checkpoint lock taken for that time. So nothing
+//!   is copied, the WAL is not restarted, and no program gets the database to itself. Otherwise the file would get
+//!   pages that the log lacks, or a pending frame would be overwritten before it is sent.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -75,7 +85,8 @@ impl Database {
                     deferred.answer(reply, Err(Errno(libc::EAGAIN)));
                 }
             } else if let Some(request) = state.requests.find(id) {
-                // The program's first write to the file has to sync the log's commit index again.
+                // `None` means that the log's commit index is not synced for this program's checkpoint yet. So its
+                // first write to the file syncs that index again.
                 state.entry_at_commit_index_sync = None;
                 self.step_gate(state, Event::Checkpointed { id, request }, deferred);
             }
@@ -87,7 +98,8 @@ impl Database {
     pub fn make_durable(&self, up_to: EntryId) -> Result<(), StoreError> {
         let turn = self.checkpointer.lock();
         match self.run_checkpoint(&turn) {
-            // A frozen program with a lock must not prevent a purge, so its pages go to the side file.
+            // A frozen program with a lock must not prevent a purge. The call below saves the uncopied pages in the
+            // side file.
             Err(StoreError::Busy { .. }) => {}
             done => done?,
         }
@@ -101,10 +113,11 @@ impl Database {
         self.restart_busy_wal()
     }
 
-    /// Waits up to [`TAIL_TIMEOUT`] for the log to decide the pending commits. The tail stays if the log does not decide,
-    /// or has refused the commits and they are not undone yet. A checkpoint then finds the database busy.
+    /// Sends the pending commits to the log, and waits up to [`TAIL_TIMEOUT`] for it to accept or refuse them. The tail
+    /// stays if the log does not decide, or has refused the commits and they are not undone yet. A checkpoint then
+    /// finds the database busy.
     ///
-    /// Until the returned guard is dropped, new commits wait for the log instead of becoming pending.
+    /// Until the returned [`Suspension`] is dropped, new commits wait for the log instead of becoming pending.
     pub(crate) fn try_drain_tail(&self) -> Suspension {
         let suspension = self.shared.pending.suspend(Some(&self.name));
         if self.state.lock().gate.tail != Tail::Empty {
@@ -117,6 +130,7 @@ impl Database {
         suspension
     }
 
+    /// Runs SQLite's passive checkpoint, and warns if a long reader keeps a large WAL from being copied.
     fn run_passive_checkpoint(&self, turn: &CheckpointTurn<'_>) -> Result<(), StoreError> {
         let storage = &self.storage;
         if storage.mode() != JournalMode::Wal {

@@ -1,8 +1,17 @@
 //! Encodes a local transaction as an LTX file, the format of changed pages that LiteFS and Litestream use too.
 //!
-//! [`LtxBuilder`] runs before a transaction is proposed to the Raft log. It reads the written pages from their
-//! [`PageSource`], leaves out unchanged ones where that pays ([`PageFilter`]), computes the database's new *position*
-//! (transaction number and checksum), and reserves the disk space that committing will need.
+//! [`LtxBuilder`] runs before a transaction is proposed to the Raft log. The transaction's pages are not committed yet,
+//! and its [`PageSource`] says where they are:
+//!
+//! | Source | Where the pages are |
+//! |---|---|
+//! | `WalAndWithheldWrite` | In the WAL, but for SQLite's last write, which waits in memory until the log accepts it |
+//! | `Tail` | All in the WAL, because these commits were allowed to run ahead of the log |
+//! | `Overlay` | In a layer that keeps them out of the database file; this is the case with a rollback journal |
+//!
+//! `try_build` reads the pages twice. The first pass leaves out unchanged ones where that pays ([`PageFilter`]), and
+//! computes the database's new *position* (transaction number and checksum), which the LTX header needs. Then the disk
+//! space for committing is reserved, and the second pass encodes the pages.
 //!
 //! A small file is built in memory and travels in the log entry. A large one is *staged*: written page by page to a
 //! file that is sent separately, so that a transaction of 500 MB does not need 500 MB of memory.
@@ -40,6 +49,7 @@ pub struct BuiltTransaction {
 
 /// Builds the LTX file of one transaction.
 pub struct LtxBuilder<'a> {
+    /// The database. Its `store()` has the committed files and the checksum of each page.
     pub storage: &'a Storage,
     pub source: PageSource<'a>,
     /// The position that the transaction is based on.
@@ -141,7 +151,8 @@ impl LtxBuilder<'_> {
             let is_unchanged = match &mut filter {
                 PageFilter::KeepAll => false,
                 PageFilter::CompareWithFile => reader.equals_database_file(number, &page)?,
-                // Each commit in the WAL has to become a transaction of the log, so the first page is kept in any case.
+                // Each commit in the WAL has to become a transaction of the log, and an empty result would become none.
+                // So the first of the written pages is kept even if it is unchanged.
                 PageFilter::CompareWithCommitted(committed) => {
                     !changed_pages.is_empty() && committed.has(number, &page)
                 }
@@ -174,8 +185,8 @@ impl LtxBuilder<'_> {
         let store = self.storage.store();
         store.reserve(page_size, page_count, frames)?;
         let bytes = u64::from(changed_count) * u64::from(page_size);
-        // A staged file has this name until it is complete. The slot identifies the database, whose write lock allows
-        // only one transaction at a time.
+        // A staged file has this name until it is complete. The name is unique, because `slot` is the database's number
+        // on this node, and the write lock allows only one transaction at a time.
         Ok(LtxOutput::new(self.storage.shared(), bytes, &format!("making-{}", store.slot()))?)
     }
 }

@@ -88,8 +88,9 @@ fn has_one_name(entry: &Entry) -> bool {
     entry.extra_names == 0
 }
 
-/// Whether the kernel may cache a name that another node could change. That node would have to wait until it expires.
-/// So only the names of directories are cached, for the walks of paths, and those of a listing's files, for `ls -l`.
+/// Whether the kernel may cache a name that another node could change. That node would have to wait until the cached
+/// name expires. So only two kinds of names are cached: those of directories, for the walks of paths, and those of the
+/// files in a listing, for `ls -l`.
 fn may_cache_name(entry: &Entry, request: EntryRequest, is_open: bool) -> bool {
     match request {
         EntryRequest::Attributes => false,
@@ -132,7 +133,7 @@ impl KernelCache {
             return CachePolicy::Uncached;
         }
         let open_versions = self.context.open_files.of_file(entry.id);
-        // A further name could lie in a directory that other nodes write, and another open version has another inode.
+        // A hard link could lie in a directory that other nodes write, and another open version has another inode.
         let changes_only_through_this_inode =
             has_one_name(entry) && open_versions.iter().all(|open| open.instance == instance);
         if changes_only_through_this_inode && self.is_sole_writer_since(entry.parent, revision) {

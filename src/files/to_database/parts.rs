@@ -1,14 +1,21 @@
 //! Finds the ordinary files that make up a database, and cleans them up once the database has been made from them.
 //!
-//! The *parts* are the main file and any `-wal`, `-journal` and `-shm` beside it. Each is an [`Entry`] of the *tree*,
-//! the internal database of all ordinary files. [`drop_parts`] does this with them:
+//! A database that is created or copied on the mount begins as ordinary files, its *parts*: the main file and any
+//! `-wal`, `-journal` and `-shm` beside it. Each is an [`Entry`], a row of the *tree*, which is the internal database
+//! of all ordinary files. [`Tables`] gives access to the tree within one transaction.
 //!
-//! - The main file is emptied. Its entry stays, hidden by the database, for which it holds the mode, owner, times and
-//!   inode number. If it was empty before, the database is new, and may get the default permissions of databases.
-//! - The other parts are removed, and so is a `-pos` file that was copied along with them.
+//! At SQLite's first lock, the caller looks the parts up ([`find_parts`]) and *imports* them: it makes a replicated
+//! database of their content. An empty file needs no import. [`drop_parts`] then cleans up:
 //!
-//! A database shows the time of its last commit as its modification time. To *pin* an entry's time to a commit makes it
-//! show the entry's time instead, for as long as that commit is the last one.
+//! 1. The main file is emptied. Its entry stays, hidden by the database, for which it holds the mode, owner, times and
+//!    inode number. If it was empty before, the database is new, and may get the default permissions of databases.
+//! 2. The other parts are removed.
+//! 3. A copied `-pos` file is removed. The mount shows such a file beside each database, with its *position*
+//!    (transaction number and checksum), so `cp` may have copied it along.
+//!
+//! A database shows the time of its last commit as its modification time, and the import is a commit too. So that the
+//! file keeps its own time, the entry's time is *pinned* to that commit: the database shows the entry's time for as
+//! long as that commit is its last one.
 
 use crate::attributes::{is_mtime_pinned, pin_mtime};
 use crate::database_entries::{file_of_database, find_main_entry};
@@ -20,7 +27,7 @@ use litefs_py_base::DatabaseName;
 /// The files that make a database together, by their suffixes.
 pub const PARTS: [&str; 4] = ["", "-wal", "-journal", "-shm"];
 
-/// The size of a `-pos` file, in which the mount shows a database's position, and which `cp` copies along with it.
+/// The size of a `-pos` file.
 const POSITION_BYTES: u64 = 34;
 
 /// The tree's entry for each of [`PARTS`], or `None` where that part does not exist.
@@ -59,8 +66,9 @@ pub fn drop_parts(
     }
     if let Some(main) = file_of_database(tables, name, "")? {
         let is_changed = is_changed_since_import(&main, imported_main);
-        // The database may already be on its way back to an ordinary file (`crate::to_file`). That copies its content
-        // into the main file, and pins the time to the last commit. Such content must stay.
+        // The database may already be turning back into an ordinary file (`crate::to_file`). That conversion copies the
+        // database's content into the main file, and pins the file's time to the last commit. So a changed file with
+        // such a pin holds the database's content, and must not be emptied.
         if is_changed && last_commit.is_some_and(|commit| is_mtime_pinned(&main, commit.unix_ms)) {
             return Ok(());
         }
@@ -68,7 +76,7 @@ pub fn drop_parts(
             if is_changed {
                 keep_in_lost_and_found(tree, tables, name, &main)?;
             }
-            // `is_copy` marks the commit of an import, which no program has written.
+            // If the last commit is still the import (`is_copy`), no program has written to the database since.
             let import_ms =
                 last_commit.filter(|commit| commit.is_copy).map(|commit| commit.unix_ms);
             empty_main_file(tables, main, import_ms)?;

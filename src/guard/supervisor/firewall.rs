@@ -4,10 +4,17 @@
 //! written to the new release. So the release is *on trial* until the Raft log says that it has passed, and the *guard*,
 //! the process that supervises the application on this machine, closes its ports with a firewall meanwhile.
 //!
-//! The guard *promises* this isolation in its reports to the leader. If the firewall fails, or the release opens a
-//! connection by which it could fetch work, the release is *exposed*. The guard then withdraws the promise, and the
-//! leader does not roll the data back. The withdrawal is *logged* once the leader has answered a report without the
-//! promise. That has to happen in time:
+//! A [`Supervisor`] is the part of the guard that runs the application. Its `closed_ports` is the firewall, and is
+//! `None` while the ports are open. Its `heartbeat` keeps sending `heartbeat.report` to the leader, and a [`Renewal`]
+//! is an answer of the leader together with the report that it answers. Two flags in the report's `findings` matter:
+//!
+//! - `has_closed_ports` says that the application gets no new connections at present.
+//! - `can_close_ports` is the *promise* that no client reaches a release on trial.
+//!
+//! If the firewall fails, or the release opens a connection by which it could fetch work, the release is *exposed*.
+//! [`Supervisor::report_exposure`] then withdraws the promise, so that the leader does not roll the data back. A
+//! promise or its withdrawal counts as *logged* once the leader has answered a report that has it. The withdrawal has
+//! to be logged in time:
 //!
 //! | Cause of the exposure | It is logged before | In |
 //! |---|---|---|
@@ -74,6 +81,8 @@ impl Supervisor<'_> {
                     ports.check_isolation_and_update_rules(&self.probe_addresses()).await
                 {
                     self.report_exposure(&why).await;
+                    // Outbound traffic stays blocked unless the withdrawal is logged. The wait above also ends without
+                    // that, if this machine may no longer run the application.
                     if !self.is_promise_logged().await {
                         ports.allow_outbound().await;
                     }
@@ -94,8 +103,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Whether the last report that the leader has answered has the promise. A [`Renewal`] is such an answer with its
-    /// report.
+    /// Whether the last report that the leader has answered has the promise.
     async fn is_promise_logged(&self) -> bool {
         let Renewal { report: answered_report, .. } = self.last_renewal().await;
         promises_isolation(&answered_report)

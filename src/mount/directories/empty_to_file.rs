@@ -1,7 +1,18 @@
 //! Turns an *empty database*, an empty file that SQLite has locked but not committed to, back into that ordinary file.
 //!
-//! Only this node knows such a database. The file is still an *entry* of the *tree*, the replicated store of directories
-//! and files. So nothing has to be converted on other nodes, and the file only takes over this node's state.
+//! The mount replicates a database by its transactions, and an ordinary file by its bytes. It takes an empty file for a
+//! database as soon as a program takes SQLite's locks on it. That guess can be wrong: `SQLCipher` takes those locks,
+//! and then writes a header that is not SQLite's. The program needs an ordinary file after all, in the middle of its
+//! first transaction, and must not notice the change.
+//!
+//! Only this node knows an empty database. The other nodes still see the empty file, which is an [`Entry`] of the
+//! *tree*, the replicated store of directories and ordinary files. So [`Call::revert_empty_database`] only has to move
+//! this node's state from the database to that file:
+//!
+//! - The source is `database.storage`, with the database's files, locks and open handles.
+//! - The destination is `self.tree`. There, a [`FileInstance`] is one open version of an ordinary file.
+//!
+//! A [`Call`] is the FUSE request that has revealed the wrong guess, with the mount's state in its `context`.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -19,8 +30,8 @@ use litefs_py_files::{Entry, FileError, FileInstance, Opener, WriteMode};
 const CHUNK_BYTES: u32 = 1 << 20;
 
 impl Call<'_> {
-    /// Gives the file the locks, the journal, the handles and the pages of the database, which may be in the middle of
-    /// its first transaction.
+    /// Gives the file the locks, the journal, the handles and the pages of the database. `database_use` says whether a
+    /// connection holds a lock, and so may be in the middle of the first transaction.
     pub async fn revert_empty_database(
         &self,
         database: &KnownDatabase,
@@ -28,10 +39,11 @@ impl Call<'_> {
     ) -> Result<()> {
         let entry = self.tree.entry_at(database.name.as_str().as_bytes())?;
         let entry = entry.ok_or(FileError::Errno(libc::ESTALE))?;
-        // 1. The locks come first, because a locked file cannot become a database again meanwhile.
+        // 1. Move the locks. They come first, because a locked file cannot become a database again meanwhile.
         self.take_over_locks(database, &entry).await?;
 
-        // 2. Read the journal, and remove the database from its name, whoever has it open. Its main file stays readable.
+        // 2. Read the journal, and discard the database even though programs have it open. That frees its name, but the
+        //    pages of its main file can still be read in step 4.
         let is_in_transaction =
             database_use == DatabaseUse::Locked && database.storage.exists(FileKind::Journal);
         let journal = if is_in_transaction {
@@ -64,7 +76,7 @@ impl Call<'_> {
 
     /// Gives the locks on the database's main file to the ordinary file `main`.
     async fn take_over_locks(&self, database: &KnownDatabase, main: &Entry) -> Result<()> {
-        // A conversion in the other direction locks the whole file, so wait until none is under way.
+        // The conversion of a file into a database (an *import*) locks the whole file, so wait until none is under way.
         self.tree.to_file.await_end_of_import(&database.name).await?;
         for lock in database.storage.main_locks() {
             self.tree.locks.adopt(main.id, lock).await?;
@@ -72,8 +84,8 @@ impl Call<'_> {
         Ok(())
     }
 
-    /// Copies the pages of the unfinished transaction into the file. There can be some, because a large transaction writes
-    /// other pages before the header that reveals the program.
+    /// Copies the pages of the unfinished transaction into the file. There can be some, because a large transaction
+    /// writes other pages before page 1, whose header shows that this is no SQLite database.
     async fn take_over_pages(&self, database: &KnownDatabase, file: FileInstance) -> Result<()> {
         let mut offset = 0;
         loop {
@@ -107,7 +119,8 @@ impl Call<'_> {
             self.tree.content.open(instance, handle.0, Access::Write, opener)?;
         }
         self.write_at(instance, 0, bytes).await?;
-        // The kernel keeps using the inode of the database's journal, so make that an alias of the new file.
+        // The kernel keeps using the inode of the database's journal, whose number follows from the database's `slot`.
+        // An entry in `aliases` sends the requests for that inode to the new file.
         if let Some(journal_inode) =
             (Inode::Part { slot: database.slot, part: Part::Journal }).number()
         {

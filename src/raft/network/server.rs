@@ -1,7 +1,11 @@
 //! Answers the Raft calls of the other nodes, and passes their streams on to `append_receiver` and `bulk_server`.
 //!
-//! The *mesh*, which is the set of TLS connections between the nodes, passes them to the [`RaftHandlers`]. [`Services`]
-//! checks each request, and then hands it to openraft. The checks cover what openraft assumes never happens:
+//! The *mesh*, which is the set of TLS connections between the nodes, passes calls and streams to the [`RaftHandlers`].
+//! Each call goes to [`Services::answer`]. Heartbeats, votes and transfers of the leadership are checked there, and
+//! then handed to openraft. The other calls are this project's own, and are described at their branches.
+//!
+//! The checks cover three cases that openraft assumes never happen:
+//!
 //! - This node has lost its log, and with it the memory of its votes. It is then *joining*: it accepts no entries before
 //!   it has asked the others for their terms, and does not vote before it has caught up.
 //! - A leader was restored from an older copy, and its log contradicts entries that this node knows to be committed.
@@ -9,6 +13,7 @@
 //! - A restored node has voted twice in one term, so that the term has two leaders. They are *rivals*.
 //!
 //! The *witness* is a third machine without data, whose vote one node of a two-node cluster can borrow to commit alone.
+//! [`Services::check_joiner`] refuses a joining node that may have done so.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -220,6 +225,7 @@ impl Services {
     fn check_candidate(&self, from: u64, request: &WireVoteRequest) -> Result<(), LinkError> {
         check_sender(from, request.vote)?;
         self.participation.check_may_vote_for(request.last)?;
+        // `links` are the node's connections to the others. This check only borrows them from `staged`.
         let links = &self.staged.links;
         if links.reaches(from) {
             return Ok(());
@@ -236,8 +242,9 @@ impl Services {
         if witness_id.is_none() || witness_id == self.witness_proxy.borrowed_voter_id() {
             return Ok(());
         }
-        // The witness's record names the holder. The witness's id changes each time that it is made a voter, and a record
-        // for another id does not show who has held the present vote, so the joiner is refused then too.
+        // The witness's record has the id under which it votes (`voter`), and the node that has borrowed that vote
+        // (`holder`). The witness gets a new id each time that it is made a voter. A record with another id does not
+        // show who has held the present vote, so the joiner is refused in that case too.
         let record = self.witness.read_record().await.map_err(HandlerError::failed)?.record;
         if record.voter == witness_id && record.holder != Some(NodeId(joiner)) {
             return Ok(());
@@ -324,7 +331,8 @@ impl Services {
         from: u64,
         heartbeat: WireAppend,
     ) -> Result<WireAppended, HandlerError> {
-        // `check_append_or_halt` would only fail for a rival. The answer to a heartbeat names it, so that the sender steps down.
+        // For a rival, `check_append_or_halt` would merely return an error. This answer names the rival instead, so
+        // that the sender steps down.
         if let Some(rival) = self.rival_of(heartbeat.vote) {
             return Ok(WireAppended::HigherVote(rival));
         }

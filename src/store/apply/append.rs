@@ -127,10 +127,13 @@ impl<'a> Appender<'a> {
 
         // Step 3: make the frames visible. `tip` is the new end of the WAL.
         let view = self.wal.grow_index(tip.frame)?;
-        // Once the frames are visible, a checkpoint may copy some of them into the database file, and a crash may then leave
-        // that file with a part of them. For a transaction, the next start repairs that by replaying the Raft log. The log does
-        // not have the pages of a snapshot. So the database's metadata file first names the snapshot's own file (*pins* it), from
-        // which the next start installs it. The guard keeps others from rewriting the metadata until the frames are visible.
+        // Once the frames are visible, a checkpoint may copy some of them into the database file, and a crash may then
+        // leave that file with a part of them. For a transaction, the next start repairs that by replaying the Raft
+        // log.
+        //
+        // The log does not have the pages of a snapshot. So the database's metadata file first names the snapshot's own
+        // file (*pins* it), and the next start installs the snapshot from there. `_metadata_lock` keeps others from
+        // rewriting the metadata until the frames are visible.
         let _metadata_lock = match snapshot_of {
             Some(incarnation) => {
                 Some(self.checkpoints.pin_snapshot(&verified, entry, incarnation)?)

@@ -1,9 +1,16 @@
 //! Installs the files of an application's Compose project on this machine, which has them twice.
 //!
 //! The *guard*, the process that supervises the application, runs the *installed* copy, which nobody edits. The
-//! *editable* directory is at the path where the user first had the project, and is the input of `app update`. When a
-//! new *definition* (the stored description of the application) arrives, the installed copy is replaced, and
-//! [`merge_project`] brings the changes into the editable directory.
+//! *editable* directory is at the path where the user first had the project, and is the input of `app update`.
+//!
+//! An [`Installation`] is the set of one application's files on this machine. Its `directory` holds the installed copy
+//! and the list of conflicts. When a new *definition* (the stored description of the application) arrives,
+//! [`Installation::install_project`] takes three steps:
+//!
+//! 1. It unpacks the definition's project from the [`Store`] into `project.new`.
+//! 2. [`merge_project`] brings the differences between the installed copy and `project.new` into the editable
+//!    directory.
+//! 3. `project.new` becomes the installed copy.
 
 use super::Installation;
 use super::paths::create_private_parent;
@@ -42,8 +49,9 @@ impl Installation {
         if let Some(recorded) = definition.mode().adopted() {
             recorded.create_parents()?;
         }
-        // Only an application that replaces the user's own has an editable directory, so a test copy from `app clone` has
-        // none. A directory that is replicated as a whole is up to date anyway.
+        // Only an application that replaces the user's own has an editable directory, so a test copy from `app clone`
+        // has none. `places` lists the replicated paths. If the whole project directory is among them, it is up to date
+        // without a merge.
         let has_editable_directory = definition.mode().policy().replaces_original;
         let is_replicated =
             definition.places.iter().any(|place| place == Path::new(PROJECT_DIRECTORY));
@@ -149,6 +157,8 @@ impl Versions<'_> {
         self.old.is_some_and(|old| is_same(file, &old.join(relative)))
     }
 
+    /// Whether the user's file differs from both versions, while the new version changes it too or it was a conflict
+    /// before.
     fn is_conflict(&self, relative: &Path, earlier_conflicts: &BTreeSet<PathBuf>) -> bool {
         let user_file = self.editable.join(relative);
         let new_file = self.new.join(relative);

@@ -1,10 +1,19 @@
-//! Inspects a systemd service for `app add` and `app update`, to learn what another machine needs to run it: users,
-//! free ports, Debian packages and the same configuration files. The findings go into `stored_facts`, which are stored
-//! for all machines. For an update, they begin as those that were stored before. Their *needs* are what each machine
-//! has to provide, such as a user or a free port.
+//! Inspects a systemd service for `app add` and `app update`, to learn what another machine needs to run it.
+//!
+//! An [`Inspection`] collects what is learnt about one application. [`Inspection::find_units`] runs first, and fills in
+//! its `pids` and their details, `processes`. Then [`Inspection::observe_units`] writes three results:
+//!
+//! - `stored_facts` ([`Observed`]) is stored for all machines: the service's users, configuration files, ports and
+//!   Debian packages. Its `needs` are what each machine has to provide, such as the user `git` or a free port 3000.
+//!   For an update, the facts begin as those that were stored before, so a stopped service keeps its known ports.
+//! - `local_paths` has what the service writes and each machine keeps for itself, such as `/var/log/gitea`.
+//! - `notes` has remarks for the user.
 //!
 //! A *place* is a directory or file of the service that is kept on the replicated mount. The service expects it at the
-//! place's `usual_path`. Whatever else it writes is *local*: each machine has its own.
+//! place's `usual_path`, such as `/var/lib/gitea`.
+//!
+//! The parameter `settings` has the options of litefs-py for this application. In `settings_roots` and
+//! `settings_files`, the word means the service's own configuration.
 
 use super::Inspection;
 use std::collections::BTreeSet;
@@ -33,8 +42,8 @@ impl Inspection {
         Ok(())
     }
 
-    /// Records the users, settings files, ports and packages of systemd units, and the files that they write outside
-    /// the places.
+    /// Records the users, configuration files, ports and packages of systemd units, and the files that they write
+    /// outside the places.
     pub(super) fn observe_units(&mut self, units: &Units, settings: &Settings, places: &[Place]) {
         let evidence = collect_path_evidence(units, &self.processes);
         let data_paths: Vec<_> =
@@ -85,8 +94,8 @@ impl Inspection {
         }
     }
 
-    /// Records what only a running service shows: its ports, and which of its units have processes. The needs are
-    /// replaced by these `users` and by those ports being free.
+    /// Records what only a running service shows: its ports, and which of its units have processes (`lasting`). It
+    /// replaces all earlier needs with two kinds: that these `users` exist, and that the ports are free.
     fn observe_running_units(
         &mut self,
         units: &Units,
@@ -150,8 +159,8 @@ pub(super) fn collect_path_evidence<'a>(units: &Units, processes: &'a [Process])
 }
 
 /// The numbers that may be fixed ports of a service: its known ports, and all numbers in its command lines, environment
-/// and settings files. A port in the kernel's ephemeral range is taken to be random unless it is among these. This
-/// blocks.
+/// and configuration files. A port in the kernel's ephemeral range is taken to be random unless it is among these.
+/// This call blocks.
 fn possible_fixed_ports(pids: &[u32], settings: &Settings, facts: &Observed) -> BTreeSet<u16> {
     let of_process = |pid| ["cmdline", "environ"].map(|name| format!("/proc/{pid}/{name}").into());
     // Only top-level processes count. One may choose a random port for its child and pass it on, as `JupyterHub` does.

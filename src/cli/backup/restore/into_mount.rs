@@ -1,11 +1,16 @@
 //! Restores into the cluster, by writing through this machine's mount. That is replicated like any other change.
 //!
-//! The applications whose directories the restore changes (the *affected* ones) are stopped meanwhile:
+//! [`Contents`] is what one path of the mount, its `root`, held at the restored time. The [`Mode`] says where it goes:
+//! over the original (`--in-place`), over the whole mount (`--all`), or to an unused path (`--as`). Despite its name,
+//! [`InPlace`] is the writer for all three. [`check_and_relocate`] checks the destination, and applies `--as`.
+//!
+//! [`restore`] stops the applications whose directories it changes (the *affected* ones) while it writes.
+//! [`RestoreOperations`] stops and starts them together:
 //!
 //! 1. While they still run, the data are downloaded, and the backup is brought up to date.
 //! 2. They are stopped, and the state of their data in the backup is recorded, so that the cluster can go back to it.
-//! 3. [`InPlace::run`] writes the data. With or without applications, it first makes sure that the backup has what it
-//!    replaces, so that the user can undo the restore.
+//! 3. [`InPlace::run`] writes the data. With or without applications, it first makes sure that the backup has the data
+//!    that will be replaced, so that the user can undo the restore.
 //! 4. The applications start on the restored data. If the restore has stopped halfway or left wrong content, they get
 //!    their earlier data back first.
 //!
@@ -66,8 +71,10 @@ pub(super) fn restore(
     Ok((restored?, notes))
 }
 
-/// Backs up the applications' present data, and stops them. Without applications this does nothing, and
-/// [`InPlace::run`] makes the backup.
+/// Backs up the affected applications' present data, and stops them. If that backup fails, the restore could not be
+/// undone. So it is refused, unless it replaces no data or the user has given `--force`.
+///
+/// Without affected applications this does nothing, and [`InPlace::run`] makes the backup.
 fn back_up_and_stop(
     affected: &RestoreOperations<'_>,
     contents: &Contents,
@@ -117,7 +124,7 @@ fn write_and_compare(
     let removes_extra_files = mode != Mode::All;
     let is_to_new_path = matches!(mode, Mode::NewPath(_));
     let options = Options { force: args.force, removes_extra_files, is_to_new_path };
-    // `live` makes the backup of what is replaced.
+    // `live` is passed twice: as the mount to write to, and as the means to back up what is replaced.
     let outcome = prepared.run(&live.mount, &live, options)?;
     affected
         .verify_restored(prepared, removes_extra_files)
@@ -131,6 +138,7 @@ pub(super) fn check_and_relocate(
     mount: &Mount,
     args: &Args,
 ) -> Result<(), Failure> {
+    // `TREE` names the internal database that holds the mount's directories and ordinary files.
     if contents.root == Path::new(DatabaseName::TREE) {
         let why = "is not an application's database; restore a directory by its path, or use --all";
         return Err(Failure::new(Exit::Usage, format!("{} {why}", DatabaseName::TREE)));

@@ -1,19 +1,28 @@
 //! Keeps a node's write locks while its daemon restarts, because an application and its open transaction outlive it.
 //!
-//! The leader's table, [`WriteLocks`], says which node holds the lock of each database, and by which request (its
-//! [`Ticket`]). A new leader fills the table from the nodes' *reports* of the locks that they hold, and grants nothing
-//! while it waits for those.
+//! [`WriteLocks`] is the Raft leader's table of cluster-wide write locks. Its `locks` has a [`Lock`] for each database,
+//! with a `queue` of waiting nodes and a [`Holder`]: the node that has the lock, and the [`Ticket`] of its request.
+//! When another node waits, the leader *recalls* the lock, that is, asks the holder to release it. The table does no
+//! I/O: `advance_all` returns the grants and recalls that are due, as [`Action`]s for the caller to send.
 //!
 //! 1. A daemon ends ([`WriteLocks::handle_daemon_exit`]). Each lock of its node gets a *restart deadline*. Until then,
-//!    the lock is not recalled for another node. At the deadline, it is freed.
+//!    the lock is not recalled. At the deadline, it is freed.
+//! 2. The next daemon *reports* the locks that it still needs ([`WriteLocks::handle_report_after_restart`]). The node
+//!    keeps those, and its other locks are freed at once.
 //! 2. The next daemon reports the locks that it still needs ([`WriteLocks::handle_report_after_restart`]). The node
 //!    keeps those, and its other locks are freed at once.
 //!
 //! # If the daemon has never reported to this leader
 //!
-//! This happens when the leader's own daemon crashes, and another node is elected. The new table does not know that
-//! node's locks, and begins to grant without its report. So in step 2, the node gets only the locks that are still
-//! free. [`WriteLocks::keep_for_previous_leader`] protects those that it probably holds.
+//! A new leader begins with an empty table, and fills it from the reports of all nodes. Two fields have the nodes that
+//! have not reported yet:
+//!
+//! - `unreported` has those that the leader waits for. It grants no lock meanwhile.
+//! - `unreported_restarts` has those whose daemon has ended, each with its restart deadline. They delay no grant.
+//!
+//! Say that the daemon of the leader A crashes, and B is elected. B does not know A's locks, and begins to grant
+//! without A's report. So in step 2, A gets only the locks that are still free.
+//! [`WriteLocks::keep_for_previous_leader`] protects those that A probably holds.
 
 use std::time::Duration;
 
@@ -50,7 +59,7 @@ impl WriteLocks {
         grace: Duration,
     ) -> Vec<Action> {
         let deadline = now.saturating_add(grace);
-        // `unreported` has the nodes for whose reports all grants wait. Those in `unreported_restarts` hold nothing up.
+        // Stop waiting for this node's report, so that its restart does not delay all grants.
         if self.unreported.remove(&node) {
             self.unreported_restarts.insert(node, deadline);
         }
@@ -103,7 +112,7 @@ impl WriteLocks {
         reported: &[(DatabaseName, Ticket)],
     ) -> LockReportAnswer {
         // If this is the node's first report to this leader, it gets the reported locks that nobody else has taken.
-        // Unlike in `handle_report`, that holds even after the table has begun to grant locks.
+        // Unlike an ordinary report, this one wins them even after the table has begun to grant locks.
         if self.unreported_restarts.remove(&node).is_some() {
             for (database, ticket) in reported {
                 let lock = self.locks.entry(database.clone()).or_default();

@@ -10,6 +10,10 @@
 //!    application's directory may write again. The node fences the directory, and sends the report once more.
 //! 4. `complete_answer` adds the node's part to the leader's answer. It lets a new instance start only when the
 //!    directory is up to date and free of old locks.
+//!
+//! [`Guards`] is the node's state about all guards on its machine. Its `coordinator` sends reports to the leader, and
+//! its `context` has the node's other parts, such as Raft and the databases. A report has two forms: the guard sends a
+//! [`GuardReport`] to this node, and this node sends a [`LeaderReport`] to the leader.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,8 +35,8 @@ const LAG_MAX: Duration = Duration::from_secs(2);
 const FENCES_MAX: usize = 4;
 
 impl Guards {
-    /// Sends a report to the leader, and fences the directory as often as the leader demands that. `report_lock` keeps the
-    /// guard's next report waiting.
+    /// Sends a report to the leader, and fences the directory as often as the leader demands that. `name` is that of
+    /// the application. `report_lock` keeps the guard's next report waiting.
     pub(super) async fn send_to_leader(
         &self,
         name: &str,
@@ -114,7 +118,12 @@ impl Guards {
             && self.context.group.lag().is_some_and(|lag| lag < LAG_MAX)
     }
 
-    /// Adds this node's part to the leader's answer, if the node has a grant.
+    /// Adds this node's part to the leader's answer, if the node has a grant:
+    ///
+    /// - `restart` is the id of a restart that an operator has requested.
+    /// - `request_silence_ms` says how long ago any open request of a client last made progress.
+    /// - `is_ending` tells the guard to stop the instance and release the grant.
+    /// - `output_gate` and `obstacle` are for a guard that has no instance yet. An obstacle delays the start.
     async fn complete_answer(
         &self,
         report: &LeaderReport,
@@ -123,8 +132,8 @@ impl Guards {
     ) -> GuardAnswer {
         let Some(epoch) = answer.epoch else { return answer };
         answer.restart = self.requested_restart(&report.name, epoch);
-        // Before a guard stops its instance, it closes the ports and waits for the open requests. Only the node knows of
-        // those that other machines have forwarded.
+        // Before a guard stops its instance, it closes the ports and waits for the open requests of clients. Only the
+        // node knows of the requests that other machines have forwarded.
         if guard_report.has_closed_ports() {
             let guards = self.by_name.lock();
             let silence =
@@ -136,8 +145,9 @@ impl Guards {
             answer.is_ending = true;
         }
         if !answer.is_ending && matches!(report.instance, InstanceReport::Idle { .. }) {
-            // The guard is about to start an instance. With write-behind, it needs an *output gate*, which holds the
-            // answers to clients until a quorum has the changes before them.
+            // The guard is about to start an instance. With *write-behind*, the instance's writes return before a
+            // quorum has them. So it needs an *output gate*, which holds each answer to a client until a quorum has the
+            // earlier writes. The gate shares counters with this node, and the guard gets their id.
             answer.output_gate = if guard_report.write_behind {
                 self.write_behind.create_counters(epoch)
             } else {
@@ -151,6 +161,8 @@ impl Guards {
     /// Whether the instance of `epoch` cannot go on: its mount is gone or about to go, the node cannot write, or commits
     /// that have returned to the instance were lost.
     fn must_end_instance(&self, epoch: u64) -> bool {
+        // `first_index_of_mount` is the first log entry after this daemon created the mount, or 0 if it resumed one. An
+        // instance with a lower epoch has its files open on a mount that is gone.
         let began_on_earlier_mount = epoch < self.first_index_of_mount;
         began_on_earlier_mount
             || self.is_mount_ending.load(Ordering::Relaxed)
@@ -158,7 +170,8 @@ impl Guards {
             || self.write_behind.has_lost_commits(epoch)
     }
 
-    /// Prepares the application's directory for `epoch`, and returns why the start has to wait, if it has.
+    /// Waits until the application's directory shows all commits from before `epoch`, and is free of old locks. Returns
+    /// why the start has to wait, or `None` if it need not. All reports of an epoch share one such *preparation*.
     async fn obstacle_to_start(&self, report: &LeaderReport, epoch: u64) -> Option<String> {
         match timeout(CATCH_UP_TIMEOUT, self.shared_preparation(report, epoch)).await {
             Ok(Ok(())) => None,

@@ -14,6 +14,10 @@
 //! An update that is carried out in this way is a *rolling operation*. It passes when all instances are ready with the
 //! new definition, and fails with the first one that fails. The earlier definition is then the current one again, so
 //! the same steps undo the update.
+//!
+//! The Raft log has the state: [`Applications`] for all applications, and [`Instances`] for this one, with the instance
+//! of each machine (`by_node`), the `active` machine and the one whose `turn` it is. The [`Scheduler`] has what only
+//! the leader keeps in memory, such as its timers. It changes nothing in the log, but returns the change to propose.
 
 use std::time::Duration;
 
@@ -27,7 +31,16 @@ use crate::cluster::applications::{
 
 impl Scheduler {
     /// Returns the most urgent change that time has made due for the instances of an application. It is `None` if
-    /// nothing is due, or the application does not run on every machine.
+    /// nothing is due, or the application does not run on every machine. The first case that applies wins:
+    ///
+    /// 1. A guard has been silent for too long: its grant expires ([`Self::expire_silent_instance`]).
+    /// 2. The application is to be stopped: any turn ends.
+    /// 3. No instance is active: the best ready one becomes so.
+    /// 4. An instance is on a machine that is *drained* (in maintenance) or faulty, and a better machine can serve the
+    ///    clients: that instance stops.
+    /// 5. It is no machine's turn: the next turn begins, or the operation passes ([`Self::begin_turn_or_pass`]).
+    /// 6. The machine whose turn it is has had no instance for [`VACANCY_MAX`]: a rolling operation fails.
+    /// 7. That machine's new instance is ready, or is not going to start: the turn ends.
     pub(super) fn due_for_instances(
         &mut self,
         now: Duration,
@@ -41,20 +54,19 @@ impl Scheduler {
             return Some(change);
         }
 
-        // A machine is *vacant* while it has its turn and no instance.
+        // A machine is *vacant* while it has its turn and no instance. This call also keeps the timer for that, so it
+        // comes before cases 2 to 5, which return early.
         let is_turn_overdue =
             self.track_vacancy(now, name, instances).is_some_and(|time| time > VACANCY_MAX);
         // A stopped application has nothing to replace.
         if application.goal != Goal::Run {
             return instances.turn.and_then(|node| propose(node, InstanceStep::EndTurn));
         }
-        // No instance is active, so the best ready one becomes so.
         if instances.active.is_none()
             && let Some(node) = self.best_node(now, apps, name)
         {
             return propose(node, InstanceStep::Activate);
         }
-        // An instance on a drained or faulty machine stops once a better machine serves the clients.
         if let Some(node) = self.unwanted_instance(apps, name, instances) {
             return propose(node, InstanceStep::Stop);
         }
@@ -69,7 +81,8 @@ impl Scheduler {
             Some(instance) => {
                 apps.runs_current_definition(name, instance) && instance.grant.is_ready
             }
-            // Stop waiting if the vacant machine is not going to start an instance.
+            // The machine is vacant. Stop waiting if it has taken too long, the application has failed there, it is
+            // drained, or its guard is silent.
             None => {
                 is_turn_overdue
                     || application.failures_on(node) > 0
