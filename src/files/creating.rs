@@ -9,8 +9,15 @@
 //!   applies locally at once and replicates later. So `open(O_CREAT)` needs no commit of its own.
 //! - [`Creator::make_unnamed`], for `O_TMPFILE`. The file has no name until it is linked ([`crate::links`]).
 //!
-//! After a restart of the daemon, the kernel resends unanswered requests, so both cases first look for their result.
-//! An [`Opener`] describes the process that opens the file, and `thread` is the id of its calling thread.
+//! Both build a [`Draft`] with the caller's handle, and add it to the table of open files. Its key there is a
+//! [`FileInstance`]: the file's id and a number for the open version, which is 0 for a new file.
+//!
+//! After a restart of the daemon, the kernel resends unanswered requests, so both cases first look for their result
+//! ([`created_before`]). An [`Opener`] describes the process that opens the file, and `thread` is the id of its calling
+//! thread.
+//!
+//! [`Context`] has the shared services. Its `recorder` makes records, its `committer` waits until a quorum has them,
+//! and its `queue` commits transactions of the tree.
 //!
 //! # Rules
 //!
@@ -77,7 +84,7 @@ impl Creator {
             Ok(None) | Err(FileError::Errno(libc::EEXIST)) => return Ok(None),
             Err(error) => return Err(error),
         };
-        // Open the file as its first instance (the kernel's inode for one version).
+        // Open the file.
         let instance = FileInstance { file: entry.id, number: 0 };
         let mut draft = self.new_draft(instance, entry, (handle, opener));
         // The committed tree lacks the name so far, which the draft must not take for a removal of the file.
@@ -88,8 +95,11 @@ impl Creator {
         Ok(Some(instance))
     }
 
-    /// Makes sure that a quorum gets the name, even if the program writes nothing. A changed draft takes the name along
-    /// at a close, a sync or the periodic writeback. Otherwise the name is committed now, or the handle is closed again.
+    /// Makes sure that a quorum gets the name, even if the program writes nothing.
+    ///
+    /// A changed draft is published at a close, a sync or the periodic writeback, and the name's record goes with it.
+    /// So this marks the draft as changed. If that is refused, it commits the record now. If that fails too, it closes
+    /// the handle again.
     async fn ensure_name_gets_committed(
         &self,
         instance: FileInstance,

@@ -2,8 +2,13 @@
 //!
 //! Another node can commit a new version of a file while programs here still read the old one. So the table is keyed by
 //! *instance*, one open version of a file: a [`FileInstance`] is the file's id with a small number, which is reused
-//! after the instance is closed. Each open instance has an [`OpenFile`] with its *draft*: the opened content, plus the
-//! writes that are not yet *published* (committed to a quorum).
+//! after the instance is closed. If a program has version 1 open as instance 0 when version 2 arrives, the next program
+//! gets instance 1.
+//!
+//! Each open instance has an [`OpenFile`] with its *draft*: the opened content, plus the writes that are not yet
+//! *published* (committed to a quorum). A draft is saved on the local disk, where [`OpenFiles::load`] finds it after a
+//! restart. In its `state`, `entry.version` is the opened version, `handles` are the FUSE handles, `change` says
+//! whether programs have changed it, and `stage` whether it may be published.
 //!
 //! 1. At a lookup, [`OpenFiles::instance_of`] picks the instance, from which the mount derives the kernel's inode.
 //! 2. [`OpenFiles::open`] adds a handle to that instance.
@@ -20,7 +25,12 @@
 //! | Changed, but its file was removed | Cannot look it up | It is removed |
 //! | *Fenced*: it must never be published, as after the loss of a file lock | Get another instance | It stays until its writes are in `lost+found` |
 //!
-//! The table also remembers which instances a program may be using as shared memory ([`crate::shared_memory`]).
+//! The table has two side jobs:
+//!
+//! - It remembers the version of each closed instance, so that the kernel can keep its cached pages if the same version
+//!   is opened again (`cached_versions`).
+//! - It lists the instances that programs on two nodes may be using as shared memory, as LMDB does. That would corrupt
+//!   the data, so [`crate::shared_memory`] checks them ([`OpenFiles::sharing_suspects`]).
 //!
 //! # Rules
 //!
@@ -107,8 +117,9 @@ impl OpenFiles {
         self.all.lock().range(instances).map(|(_, open)| Arc::clone(open)).collect()
     }
 
-    /// Returns the open files in which a local program has *joined* one on another node, by taking the same shared lock,
-    /// and so may rely on shared memory. It also drops the other instances from `sharing_candidates`.
+    /// Returns the open files that may be in use as shared memory across nodes. The sign of that is that a local
+    /// program has *joined* a shared lock that another node holds too. It drops all other instances from
+    /// `sharing_candidates`.
     pub(crate) fn sharing_suspects(&self) -> Vec<Arc<OpenFile>> {
         let mut candidates = self.sharing_candidates.lock();
         let suspects: Vec<_> = candidates
@@ -206,7 +217,7 @@ impl OpenFiles {
     pub(crate) fn close_if_unused(&self, instance: FileInstance) {
         let mut all = self.all.lock();
         let Some(open) = all.get(&instance).cloned() else { return };
-        // The writer's lock is held while the draft is written or published.
+        // `open.writer` is locked while the draft is written or published, so the instance stays if this fails.
         let writer = open.writer.try_lock();
         let mut draft = open.draft.lock();
         if writer.is_ok() && draft.state.handles.is_empty() && !draft.state.is_unpublished() {

@@ -1,23 +1,30 @@
 //! Decides when the write-behind changes of one application are sent to the Raft log.
 //!
-//! With write-behind, a change returns to the application before a quorum has it. It is *pending* until the log accepts
-//! or refuses it, which is its *verdict*, and *settled* once it is accepted. A change is either an SQLite commit, or a
-//! *record*, which describes one change of an ordinary file. [`Pending`] is the bookkeeping for one run of the
-//! application on this node. It has no clock and no I/O: the crate `commit` tells it what has happened, and asks it
-//! what is due. All times count from the node's start.
+//! With write-behind, a *change* returns to the application before a quorum has it. There are two kinds: an SQLite
+//! *commit*, and a change of an ordinary file, which a *record* describes. A change is *pending* until the log accepts
+//! or refuses it, which is its *verdict*. An accepted change is called *settled*.
+//!
+//! [`Pending`] is the bookkeeping for one run of the application on this node. It has no clock and no I/O: the crate
+//! `commit` tells it what has happened, and asks it what is due. All times count from the node's start.
 //!
 //! 1. [`Pending::add_commit`] merges each commit into the unsent [`Bundle`], which spans all databases.
+//!    [`Pending::note_file_change`] only counts a change of a file, because the caller stores the records.
 //! 2. A caller that needs a commit to be settled calls [`Pending::note_waiter`], and watches the [`Progress`].
 //! 3. [`Pending::bundle_due_at`] says when to send the bundle, and [`Pending::mark_sent`] hands it out. It becomes one
 //!    log entry, together with all records up to the same moment. Only one bundle is on its way at a time.
 //! 4. The outcome is [`Pending::note_accepted`], [`Pending::note_refused`], or [`Pending::note_abandoned`] if the bundle
 //!    never reached the log.
 //!
+//! For example, the application writes a file (change 1), commits twice (2 and 3), and writes another file (4). A
+//! bundle that is sent now has the commits 2 and 3, so its `last_commit` is 3. Its log entry also has both records, so
+//! its `last_change` is 4. When the log accepts it, `commits_settled_up_to` becomes 3, and `changes_settled_up_to` 4.
+//!
 //! The log accepts or refuses a bundle as a whole. So what survives a crash is always a prefix of the application's
 //! history: if it writes a file and then inserts a row that names the file, the row never survives alone.
 //!
-//! While no commit is pending, records are sent by themselves ([`record_sending`]). A bundle may be sent meanwhile,
-//! because it has those records too.
+//! While no commit is pending, records are sent without a bundle. The methods for that are in [`record_sending`], and
+//! only they use a [`RecordNumber`]. A bundle need not wait for such an attempt, because its entry has those records
+//! too.
 
 mod pacing;
 mod record_sending;
@@ -88,7 +95,9 @@ pub struct Bundle {
     commit_count: u32,
     first_commit: ChangeNumber,
     last_commit: ChangeNumber,
-    /// Once the bundle is sent, it has all changes up to this number, including records.
+    /// The newest change of either kind when the bundle was sent. It is 0 while that is not known: before the bundle is
+    /// first sent, and if the previous daemon has sent it. Accepting the latter does not advance
+    /// `changes_settled_up_to`.
     last_change: ChangeNumber,
 }
 
@@ -129,7 +138,8 @@ pub struct Progress {
     pub changes_settled_up_to: ChangeNumber,
     /// Whether the log has refused a bundle, after which no later commit will be committed.
     pub is_refused: bool,
-    /// Each record up to this one is *decided*: it is committed, or it has been given up as lost.
+    // Only `record_sending` updates the next two fields.
+    /// Each record up to this one is *decided*: it needs no more sending, because it is settled or given up as lost.
     pub records_decided_up_to: RecordNumber,
     /// How many attempts to send records without a commit have failed. A waiter gives up when this rises.
     pub record_failures: u64,
@@ -148,8 +158,9 @@ pub struct Pending {
     awaited_by_system_call: ChangeNumber,
     /// A [`Waiter::Response`] waits for the commits up to this one.
     awaited_by_response: ChangeNumber,
-    /// A system call waits for the records up to this one.
+    /// A system call waits for the records up to this one. [`record_sending`] updates this field and the next.
     awaited_record: RecordNumber,
+    /// Whether an attempt to send records without a bundle is under way, or has failed.
     record_sending: RecordSending,
     /// Estimates how long a bundle should wait for further commits.
     pacing: Pacing,
@@ -230,8 +241,9 @@ impl Pending {
     }
 
     /// Notes that `waiter` is going to wait for the commits up to `change_number`, so that they are sent sooner.
-    /// Returns the value that [`Progress::commits_settled_up_to`] has to reach for that, which is the last commit of their
-    /// bundle. Returns `None` if none of them is pending.
+    /// Returns the value that [`Progress::commits_settled_up_to`] has to reach, or `None` if none of them is pending.
+    ///
+    /// A bundle is settled as a whole. So if one has the commits 2 to 5, a waiter for commit 3 gets the result 5.
     pub fn note_waiter(
         &mut self,
         change_number: ChangeNumber,
@@ -258,6 +270,7 @@ impl Pending {
         let unsent = self.unsent.as_ref()?;
         // The bundle could not leave before it existed, or before the previous one was accepted.
         let earliest = unsent.since.max(self.pacing.accepted_at);
+        // An awaited record counts too, because only a bundle can take it to the log while commits are pending.
         let is_call_waiting =
             unsent.first_commit <= self.awaited_by_system_call || self.is_record_awaited();
         let is_response_waiting = unsent.first_commit <= self.awaited_by_response;
@@ -296,8 +309,10 @@ impl Pending {
     }
 
     /// Notes that the sent bundle has not reached the log, and never will. Its commits become unsent again, and the
-    /// later commits are merged into it. Sending the old bundle alone would be wrong: the next attempt takes all
-    /// records up to that moment along, and some of those may have been made after the later commits.
+    /// later commits are merged into it.
+    ///
+    /// Sending the old bundle alone would break the order. Suppose that it has commit 1, and commit 2 and a file change
+    /// 3 have followed. The next attempt takes all records along, so change 3 would reach the log without commit 2.
     pub fn note_abandoned(&mut self) {
         let Some(mut bundle) = self.sent.take() else { return };
         if let Some(later) = self.unsent.take() {

@@ -2,12 +2,16 @@
 //! cluster's control.
 //!
 //! The addition replaces the original by a *successor*: the same units or Compose project, but supervised by the
-//! cluster, and with its data on the replicated mount.
+//! cluster, and with its data on the replicated mount. [`Original`] has a variant for each kind of application: a plain
+//! command, systemd units, or a Compose project.
 //!
 //! 1. [`Original::record`] notes how the application runs, while the addition is planned.
-//! 2. [`Original::stop`] stops it. For a container with files outside its volumes, it keeps a snapshot, a
-//!    [`KeptContainer`], from which those files can be put back.
-//! 3. [`Original::first_difference`] compares the running successor with it.
+//! 2. [`Original::stop`] stops it. The successor gets new containers, which lack the files that the old ones wrote
+//!    outside their volumes, into their writable layers. So this makes a *copy* of each such container, a
+//!    [`KeptContainer`], from which the files can be put back.
+//! 3. [`Original::first_difference`] compares the running successor with the original. For units, it compares the user
+//!    of the main process. For a project, it compares the containers' settings, and then looks for the copied files in
+//!    the new containers ([`first_lost_file`]).
 //!
 //! If the addition fails, the [`RestartPlan`] from [`Original::restart_plan`] starts the original again.
 
@@ -55,8 +59,9 @@ pub(super) enum Original {
         invocation: Invocation,
         /// The project's containers at the time of the plan, including stopped ones.
         containers: ProjectContainers,
-        /// A Compose override with what those containers have beyond the project's files: their anonymous volumes, their
-        /// host names, and images that their names no longer stand for. It is needed to create them again.
+        /// A Compose override file, which is needed to create those containers again. It has what the project's own
+        /// files lack: the anonymous volumes, the host names, and a container's image if its tag has moved to another
+        /// image.
         override_file: Vec<u8>,
         /// Copies of the containers that had files in their writable layers. [`Original::stop`] sets this.
         kept: OnceLock<Vec<KeptContainer>>,
@@ -114,14 +119,16 @@ impl Original {
         }
     }
 
-    /// Stops the units or the project. For a project, it also makes the copies that [`Self::kept`] returns.
+    /// Stops the units or the project. For a project, it also makes the copies that [`Self::kept`] returns, and lists
+    /// them in a file of `installation`, the application's local files on this machine.
     pub fn stop(&self, installation: &Installation) -> io::Result<()> {
         match self {
             Self::Command => Ok(()),
             Self::Units { units, .. } => units.systemctl(&["stop"]),
             Self::Project { invocation, containers, kept, .. } => {
                 let copies = stop_and_keep(invocation, containers)?;
-                // The list is stored for a restart of the original, which only a running project gets.
+                // The list serves to restart the original after a failure. A project that was not running is not
+                // restarted.
                 if self.was_running() {
                     durable::write(
                         &installation.kept_containers_file(),
@@ -264,6 +271,7 @@ fn first_lost_file(
 /// ordinary account. Root, nobody and systemd's dynamic users do not count as such.
 fn main_uid(units: &Units) -> Option<u32> {
     let uid = Process::from_pid(units.main_state().ok()?.pid)?.uid;
-    // A uid without an account may be that of a `DynamicUser`, which can differ at the next start.
+    // `translatable` finds only ordinary accounts. A uid without one may be that of a `DynamicUser`, which can differ
+    // at the next start.
     Accounts::users().translatable(uid).map(|_| uid)
 }

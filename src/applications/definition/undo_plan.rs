@@ -69,8 +69,9 @@ pub(super) enum RestartPlan {
         invocation: Invocation,
         /// The services that were running.
         services: BTreeSet<String>,
-        /// A Compose override with what those containers have beyond the project's files: their anonymous volumes, their
-        /// host names, and images that their names no longer stand for. It is needed to create them again.
+        /// A Compose override file, which is needed to create those containers again. It has what the project's own
+        /// files lack: the anonymous volumes, the host names, and a container's image if its tag has moved to another
+        /// image.
         override_file: Vec<u8>,
     },
 }
@@ -92,7 +93,8 @@ pub struct StoredUndoPlan {
     _lock: File,
 }
 
-/// The file of an application's stored plan: `.undo/NAME.add` in the directory of all installations.
+/// The file of an application's stored plan. An [`Installation`] is the local files of one application on this machine,
+/// and the plan is `.undo/NAME.add` in the directory of all installations.
 fn plan_path(installation: &Installation) -> PathBuf {
     installation.undo_directory().with_added_extension("add")
 }

@@ -2,21 +2,28 @@
 //!
 //! Normally, the daemon sees each transaction begin and end by SQLite's write lock. Under such *exclusive use*, the
 //! program locks once and never unlocks. So the daemon infers from the file operations where a transaction ends, and
-//! replaces the [`OpenTransaction`]. Its [`WriteTracker`] wraps a *capture*, which finds the changed pages in the writes.
+//! calls a function of this file to begin the next one.
 //!
-//! | What the program does | Function |
-//! |---|---|
-//! | It writes again after a commit. | [`begin_after_commit`] |
-//! | It ends a transaction that has changed nothing. | [`begin_after_unchanged`] |
-//! | It gets an error for its COMMIT. | [`begin_after_failure`] |
-//! | It truncates the WAL after a checkpoint. | [`empty_wal`] |
-//! | It locks the `-shm` file. | [`note_shm_lock`] |
+//! The caller passes the database's files ([`Storage`]) and the content of its mutex ([`State`]), of which two fields
+//! matter here:
 //!
-//! Such a program may keep a *private* wal-index in its own memory, and the daemon then updates the shared one for it.
+//! - `state.transaction` is the [`OpenTransaction`] that is being written. Its [`WriteTracker`] wraps a *capture*,
+//!   which finds the changed pages and the commit in the program's writes. Each new transaction gets a new tracker.
+//! - `state.gate` is the state machine with the database's locks. Its `hold` describes the holder of the write lock. In
+//!   the phase `Writing`, that program has not committed, and may write. `next_transaction` brings a program that has
+//!   committed back to that phase, unless another node has written meanwhile.
 //!
-//! The caller holds the database's mutex. The *gate* is the state machine with the database's locks. Its `hold` is the
-//! holder of the write lock, and `writes_alone` is its test for exclusive use. The gate is told of the next transaction
-//! only after a commit or a truncation. After no change or an error, it still counts the last one as open.
+//! | What the program does | Function | The new tracker |
+//! |---|---|---|
+//! | It writes again after a commit. | [`begin_after_commit`] | In a WAL, continues where the last one ended |
+//! | It ends a transaction without a change. | [`begin_after_unchanged`] | Starts from the committed state |
+//! | It gets an error for its COMMIT. | [`begin_after_failure`] | With a rollback journal, inherits the failed writes |
+//! | It truncates the WAL after a checkpoint. | [`empty_wal`] | Starts with the empty WAL |
+//!
+//! The second and third case commit nothing, and so do not call `next_transaction`.
+//!
+//! The program may keep a *private* wal-index in its own memory (`has_private_index`). The daemon then updates the
+//! shared one in the `-shm` file for it, until [`note_shm_lock`] finds that the program uses the shared one itself.
 
 use super::open_transaction::OpenTransaction;
 use super::state::State;
@@ -83,11 +90,12 @@ pub fn begin_after_failure(storage: &Storage, state: &mut State) {
     replace_or_fail_writes(storage, state, tracker);
 }
 
-/// The holder of the write lock, if it has exclusive use and the gate lets it go on writing.
+/// The holder of the write lock, if it has the database to itself (`writes_alone`) and may go on writing.
 fn exclusive_writer(state: &State) -> Option<Hold> {
     state.gate.hold.filter(|hold| hold.phase == Phase::Writing && state.gate.writes_alone(hold))
 }
 
+/// Begins the next transaction with `tracker`, or makes the program's writes fail if no tracker could be created.
 fn replace_or_fail_writes(
     storage: &Storage,
     state: &mut State,
@@ -131,7 +139,9 @@ pub fn note_shm_lock(state: &mut State, request: LockRequest) {
     }
 }
 
-/// Replaces the open transaction with a new one, which keeps what is known about the writer.
+/// Replaces the open transaction with a new one that builds on the committed state. It keeps what is known about the
+/// program: whether its wal-index is private, and the lock owner that the kernel reports for its writes
+/// (`write_owner`).
 fn replace_transaction(storage: &Storage, state: &mut State, tracker: WriteTracker) {
     // An application that switches to WAL mode during its exclusive use keeps the wal-index in its own memory.
     let switches_to_wal = matches!(

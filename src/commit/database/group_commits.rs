@@ -6,15 +6,24 @@
 //! It does that with a special read of the WAL ([`super::group_reads`]). Such undecided commits are the *group*, and their
 //! frames are the *tail* of the WAL.
 //!
-//! 1. A commit joins the group, or begins one ([`Database::may_join_group`], [`Database::add_to_group`]).
-//! 2. [`super::group_proposals`] proposes the commits to the log, and acts on the verdict.
-//! 3. If the log refuses them, or gives no verdict within [`PENDING_TIME_MAX`], the group is *withdrawn*
-//!    ([`Database::withdraw_group`]): the daemon appends frames that restore the committed pages.
+//! 1. [`Database::may_join_group`] decides whether a commit may join the group, or begin one.
+//! 2. [`Database::add_to_group`] writes the commit frame, and calls `send_group` of [`super::group_proposals`], which
+//!    proposes the commits to the log. One proposal is on its way at a time, and later commits wait for the next.
+//! 3. If the log refuses them, or gives no verdict within [`PENDING_TIME_MAX`] ([`Database::end_long_waits`]), the
+//!    group is *withdrawn* ([`Database::withdraw_group`]): the daemon appends frames that restore the committed pages.
 //! 4. The group ends when its tail is committed or undone ([`Database::end_group`]).
 //!
-//! The store keeps the tail's frame numbers and [`TailStage`], which survive a restart. [`CommitGroup`] has what is
-//! needed only in memory. The *gate*, the state machine with the database's locks, is told of each step. Replies go into
-//! a [`Deferred`], which sends them when the database's mutex is released.
+//! [`Database`] is one replicated database on this node. The state of its group is in two places:
+//!
+//! - `self.store`, the files on disk, keeps the [`WalTail`], which survives a restart. The tail follows `base_frame`,
+//!   and its [`TailStage`] is `Unsent`, `Sent` (proposed up to the frame `tip`) or `Refused`.
+//! - [`State`], the content of the database's mutex, has the [`CommitGroup`] with what is needed only in memory. It
+//!   also has the *gate*, the state machine with the database's locks, whose `hold` is the holder of the write lock.
+//!
+//! A tail can also come from *write-behind*, another mode, in which a COMMIT returns without any wait for its verdict.
+//! `self.shared.pending` has this node's changes of that mode. A group never shares a tail with them.
+//!
+//! Replies go into a [`Deferred`], which sends them when the mutex is released.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,8 +87,7 @@ impl CommitGroup {
 }
 
 impl Database {
-    /// The frames and stage of the group. It is `None` if the WAL has no tail, or if the tail belongs to *write-behind*,
-    /// the mode in which a COMMIT returns without waiting for its verdict.
+    /// The frames and stage of the group. It is `None` if the WAL has no tail, or if the tail belongs to write-behind.
     pub(super) fn group_tail(&self) -> Option<WalTail> {
         self.store.history().tail().filter(WalTail::is_group)
     }
@@ -96,7 +104,8 @@ impl Database {
         if !self.is_eligible_for_group(state, write) {
             return false;
         }
-        // A group is proposed at once, and must not overtake changes that were answered before they reached the log.
+        // A group is proposed at once, and must not overtake the changes that write-behind has answered already. Those
+        // are commits, and changes of ordinary files ("records").
         let pending = &self.shared.pending;
         let earlier_commits = pending.flush_commits_preceding(self.name.as_str().as_bytes());
         let has_earlier_file_changes = || pending.has_records_preceding(&self.name);
@@ -106,7 +115,8 @@ impl Database {
     /// Checks the conditions of [`Self::may_join_group`] that concern this database alone.
     fn is_eligible_for_group(&self, state: &State, write: CommitFrameWrite<'_>) -> bool {
         let transaction = write.transaction;
-        // The native library sets these flags in the wal-index, for the connection that holds the write lock.
+        // The native library sets these flags in the wal-index, for the connection that holds the write lock. Only a
+        // connection that will ask for its verdict afterwards may be answered early.
         let Some(writer) = self.store.wal().writer_flags().filter(|writer| writer.awaits_verdict)
         else {
             return false;
@@ -125,9 +135,11 @@ impl Database {
         };
         let proposal_bytes =
             u64::from(transaction.last_frame - next_base_frame) * u64::from(transaction.page_size);
-        // A transaction above `staged_above` would travel as a separate file, and a group has to fit into its entry.
+        // A transaction of more than `staged_above` bytes travels as a separate file. A group cannot do that, and has
+        // to fit into its log entry.
         proposal_bytes <= self.shared.settings.current().staged_above
             && !state.group_commit.is_fenced
+            // These are the conditions of any tail, such as that the transaction changes a page.
             && self.may_join_tail(state, transaction)
             // A deletion or a checkpoint, for example, may be waiting for the tail to end.
             && !self.shared.pending.is_suspended(&self.name)
@@ -143,7 +155,7 @@ impl Database {
         write: CommitFrameWrite<'_>,
         deferred: &mut Deferred,
     ) -> Result<u32, Errno> {
-        // A tail of write-behind is labelled with its application's run (epoch). This constant labels a group instead.
+        // A tail's epoch names the run of the application that made it with write-behind. No run has `GROUP_EPOCH`.
         let written = self.add_to_tail(state, WalTail::GROUP_EPOCH, write, deferred)?;
         // This sets a flag in the wal-index, which tells the writer's native library that it has to ask for a verdict.
         let has_group = true;

@@ -11,8 +11,18 @@
 //! | `Provisional` | The next writer, which builds on the group | It is answered at once. | It is answered at once. |
 //!
 //! The request for a verdict comes from this project's native library in the writer's process. It is a read at a special
-//! offset, because the kernel can resend a read after a restart of the daemon. Replies go into a [`Deferred`], which
-//! sends them when the database's mutex is released.
+//! offset, because the kernel can resend a read after a restart of the daemon.
+//!
+//! 1. [`Database::read_wal_when_decided`] finds the frame on which a read depends. Without one, it answers at once.
+//! 2. [`Database::answer_or_keep`] looks that frame up in the [`GroupProgress`], which says which frames are undecided
+//!    and which are withdrawn. It answers the read, or adds it to the waiting ones in `state.group_commit.requests`.
+//! 3. [`Database::answer_group_requests`] repeats step 2 for the waiting reads. The group's timer calls it too, and
+//!    interrupts the requests for a verdict that have waited long ([`CommitGroup::interrupt_old_requests`]).
+//!
+//! [`Database`] is one replicated database on this node. Its `store` has the files on disk, and knows that the group's
+//! frames are those after `base_frame`. [`State`] is the content of its mutex. The *gate* in there is the state machine
+//! that knows whether the database is deleted, and whether the restoring frames are still to be written. Replies go
+//! into a [`Deferred`], which sends them when the mutex is released.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +69,8 @@ impl Database {
     /// Answers a read of the WAL. It waits if it touches an undecided frame of a group, or asks for the verdict on one.
     pub(super) fn read_wal_when_decided(self: &Arc<Self>, read: WalRead, reply: Reply<Vec<u8>>) {
         let frame = match read {
-            // The writer may build on undecided frames, because it asks for their verdict before it shows a row.
+            // The holder of the write lock may build on undecided frames. Its native library asks for their verdict
+            // before the program sees a row.
             WalRead::Provisional { offset, len } => return reply(self.read_wal_now(offset, len)),
             WalRead::Bytes { offset, len } => match self.last_group_frame_in(offset, len) {
                 Some(frame) => frame,

@@ -32,7 +32,8 @@ pub struct WriterFacts {
     pub head: Position,
     /// The index of the Raft log's entry for `head`.
     pub head_index: u64,
-    /// The writer was in the phase `Writing` with `locking_mode=EXCLUSIVE`, and has no hot journal.
+    /// The writer was in the phase `Writing` with `locking_mode=EXCLUSIVE`, and has no hot journal. Such a program
+    /// keeps the write lock between its transactions.
     pub is_exclusive_without_journal: bool,
 }
 

@@ -54,7 +54,8 @@ enum Finding {
 }
 
 /// The containers that have another image than the one that is `pinned` for their service, or that the guard has not
-/// created. These may have the override all the same, because the user's own `docker compose up` loads it too.
+/// created. A container that the guard has not created can still be guarded, because the user's own `docker compose up`
+/// loads the guard's override file too.
 async fn find_replacements(
     project: &Project,
     pinned: &Images,

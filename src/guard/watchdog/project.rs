@@ -1,9 +1,17 @@
-//! Runs a Docker Compose project in the *watchdog*, the process that kills an application when its lease expires, even
-//! if its parent, the *guard*, is frozen. It starts the containers, copies their output to its own, and stops them on the
-//! guard's [`Order::Terminate`]. Each container mounts a *permit* file, so Docker starts it only while that exists.
+//! Runs a Docker Compose project in the *watchdog*.
+//!
+//! The *guard* is the process that supervises an application. The watchdog is its child, which kills the application
+//! when this machine's lease on it expires, even if the guard is frozen. The guard sends it [`Order`]s. [`run_project`]
+//! does this:
+//!
+//! 1. It creates the *permit*, a file that each container mounts, and runs `docker compose up`. Docker cannot start a
+//!    container without that file, so removing it before a kill keeps the containers down.
+//! 2. It copies the containers' output to its own.
+//! 3. It runs `docker compose stop` on [`Order::Terminate`], which may also arrive during the start.
 //!
 //! Normally the task is [`Task::Active`], which starts all services. If the project runs on every machine, only one
-//! machine has that task, and runs the *active-only* services (`--once`). The others start those on [`Order::Activate`].
+//! machine has that task, and runs the *active-only* services (`--once`). Another machine leaves those out, until it
+//! gets [`Order::Activate`] ([`activate_on_order`]).
 
 use std::io::{self, BufRead, Write};
 use std::pin::pin;
@@ -77,8 +85,10 @@ async fn until_terminate_order(orders: &mut mpsc::UnboundedReceiver<Order>, acti
     }
 }
 
-/// Allows the containers to start, and returns the command that starts them. The permit must not be created on another
-/// thread, where that could finish after the watchdog has killed the project, and let containers start again.
+/// Creates the permit, and returns the command that starts the containers.
+///
+/// This blocks on purpose. On another thread, the permit could be created after the watchdog has killed the project,
+/// and containers could then start again.
 fn permit_first_start(project: &Project, task: &Task) -> io::Result<Command> {
     project.allow_starts()?;
     let mut first_up = up(project);

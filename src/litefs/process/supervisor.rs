@@ -1,18 +1,21 @@
 //! Supervises the LiteFS child process: starts it, polls its health, restarts it when it exits, and stops it with the
 //! node.
 //!
-//! [`supervise`] is a background task of the daemon, and repeats these steps:
+//! The daemon stands in for Consul, through which LiteFS elects its primary: each LiteFS has a *session*, and the one
+//! whose session holds the *lease* is the primary. [`Litefs`] is the daemon's state for all that. This file uses its
+//! `settings`, its `tasks.stopping`, which is cancelled when the node stops, and its `process`, which has the last
+//! polled `status` and the `failure` that says why LiteFS does not run.
 //!
-//! 1. [`Litefs::prepare`] writes LiteFS's configuration, and cleans up after the previous run. It recovers commits that
-//!    were left in a WAL. A database that LiteFS cannot open is *set aside*: moved to where the operator can export it.
+//! [`supervise`] is a background task of the daemon. It calls [`Litefs::run_once`] in a loop, which takes these steps:
+//!
+//! 1. [`Litefs::prepare`] writes LiteFS's configuration, and cleans up after the previous run. A database that LiteFS
+//!    cannot open is *set aside*: moved to where the operator can export it.
 //! 2. [`Litefs::start_process`] starts LiteFS under the *watchdog*, an intermediate process that kills LiteFS unless
 //!    the daemon keeps writing heartbeats to its standard input. Requests to stop LiteFS go the same way.
 //! 3. [`Litefs::watch_process`] sends those heartbeats, while [`watch_health`] polls LiteFS and caches its status.
-//! 4. When LiteFS has exited, the daemon ends its *session*, which releases the *lease* if it was the primary. The other
-//!    nodes can then elect a new primary without waiting for a timeout.
-//!
-//! The daemon stands in for Consul: the node whose session holds the lease is the primary. LiteFS overwrites databases
-//! that differ from the primary's, so [`crate::attachment`] compares them first. That has to wait for the recovery.
+//! 4. When LiteFS has exited, `finish_commits` recovers the commits that SQLite had acknowledged, but that LiteFS had
+//!    not recorded yet. Then `end_session` releases the lease if this node has it, so that the other nodes can elect a
+//!    new primary without waiting for a timeout.
 
 use std::ffi::OsString;
 use std::io;
@@ -158,7 +161,8 @@ impl Litefs {
             let positions = std::mem::take(&mut status.positions);
             *status = LitefsStatus { positions, ..LitefsStatus::default() };
         }
-        // Without a process, this closes the `-shm` files that the daemon keeps open on the mount.
+        // While LiteFS runs, the daemon may keep the `-shm` files on the mount open, so that SQLite does not delete
+        // them under LiteFS. The process is gone, so this call closes them.
         self.open_or_close_shm_files().await;
         // The outputs are closed only when both the watchdog and LiteFS are gone.
         let code = match (status, outputs_closed) {
@@ -174,8 +178,10 @@ impl Litefs {
     }
 
     /// Writes the configuration file, and removes everything that could keep LiteFS from starting: a LiteFS of an earlier
-    /// daemon, its socket and its mount. Returns the path of the LiteFS program, and the prepared mount point. That has to be
-    /// kept until LiteFS has mounted, because dropping it may make the directory read-only, which fusermount3 refuses.
+    /// daemon, its socket and its mount. Returns the path of the LiteFS program, and the prepared mount point.
+    ///
+    /// The caller has to keep the [`PreparedMountPoint`] until LiteFS has mounted. Dropping it may make the directory
+    /// read-only, and fusermount3 refuses to mount on such a directory.
     async fn prepare(
         self: &Arc<Self>,
         is_first: bool,

@@ -7,7 +7,10 @@
 //!
 //! Each frame's checksum continues that of the frame before, so the valid frames form a *chain*. A [`WalTip`] is a
 //! place in it: a frame's number, with the salts and the checksum that the next frame has to continue. The open
-//! transaction reaches from `base`, the last committed frame before it, to `chain_end`. Its writes are:
+//! transaction reaches from `base`, the last committed frame before it, to `chain_end`. If 7 frames are committed and
+//! the writer has added 2, then `base` is frame 7, `chain` has two links, and `chain_end` is frame 9.
+//!
+//! `classify` tells the writes of a transaction apart:
 //!
 //! 1. The WAL's header, if SQLite restarts the WAL (`on_wal_header_write`).
 //! 2. The frames, each of which extends the chain (`on_frame_write`). A write into the chain, as after a rollback to a
@@ -15,10 +18,15 @@
 //! 3. The commit frame, whose header has the database's new size. The write that completes it is the commit point,
 //!    because SQLite's recovery would then consider the transaction committed (file format 4.1 and 4.4). SQLite writes
 //!    a frame's header first, but its page first since 3.55 (`walWriteOneFrame`, wal.c).
-//! 4. Perhaps *padding*: copies of the commit frame up to the end of a sector ([`super::after_commit`]).
+//! 4. Perhaps *padding*: copies of the commit frame up to the end of a sector. `on_padding_write` and
+//!    `on_write_after_commit` check what follows the commit point, and are in [`super::after_commit`].
 //!
 //! Sometimes the checksums are of no use: after a transaction has *spilled* pages from SQLite's cache into the WAL, and
-//! with `locking_mode=EXCLUSIVE`. [`super::spilled`] finds the commit point then.
+//! with `locking_mode=EXCLUSIVE`. `spilled_commit` in [`super::spilled`] finds the commit point then, from the notes
+//! that this file passes to the field `unverified`.
+//!
+//! As a safety net, [`WalCapture::has_missed_commit`] and [`WalCapture::has_unrecognised_commit`] find a commit whose
+//! commit point was not noticed. The first goes by the wal-index, and the second by the frame headers in the WAL.
 //!
 //! Each frame of the chain is checked once, and remembered in 12 bytes without its page. A [`View`] reads the WAL as it
 //! would be after the write in question, whose bytes are `view.start()..view.end()`.
@@ -79,9 +87,9 @@ pub(super) struct FoundCommit {
 /// Follows the writes to the WAL during one hold of the write lock.
 #[derive(Debug)]
 pub struct WalCapture {
-    /// The last committed frame, or frame 0 of a WAL that was restarted in this hold. It is the `base` of the open
-    /// transaction, until the commit point moves it past that transaction and its padding. It is `None` while the WAL has
-    /// no valid header.
+    /// The end of the committed frames. Before the commit point, this is the `base` of the open transaction, which is
+    /// frame 0 if the WAL was restarted in this hold. After the commit point, it is the end of that transaction and its
+    /// padding. It is `None` while the WAL has no valid header.
     pub(super) committed_end: Option<WalTip>,
     /// The valid frames that follow `committed_end`.
     pub(super) chain: Vec<Link>,

@@ -1,19 +1,29 @@
 //! Writes committed pages into the database file, and keeps the kernel's page cache of the FUSE mount in step.
 //!
-//! The pages come from an application's own checkpoint, from a transaction that was staged in an [`Overlay`] (a
-//! copy-on-write layer over the file), from the replay of the Raft log at startup, or from a snapshot. The last two
-//! describe their pages with a header in LTX, the format of replicated transactions. Applications read the file through
-//! the mount, so the kernel does not notice what the daemon writes to the file below it.
+//! | The pages come from | Function |
+//! |---|---|
+//! | An application's own checkpoint | `write_checkpointed`, `truncate_checkpointed` |
+//! | A transaction that was staged in an [`Overlay`], a copy-on-write layer over the file | `write_overlay` |
+//! | The replay of the Raft log at startup | `apply_pinned`, `replay_pages` |
+//! | A Raft snapshot | `install_snapshot_pages` |
 //!
-//! The *committed mark* is the entry up to which the next start replays the Raft log. It is synced before pages are
-//! written here, so that a replay completes whatever a crash leaves half written.
+//! The last two kinds come with a [`Header`] in LTX, the format of replicated transactions. A [`PinnedFile`] is a file
+//! with durable pages that the database file does not have yet, such as those of a snapshot.
+//!
+//! Applications read the file through the mount, so the kernel does not notice what the daemon writes to the file below
+//! it. The caller therefore uses `invalidate` to drop stale pages from the kernel's cache, and `announce_file_size` to
+//! tell the kernel of a new size.
+//!
+//! The *committed mark* is the entry up to which the next start replays the Raft log. It is synced before the pages of
+//! a checkpoint or an overlay are written, so that a replay completes whatever a crash leaves half written.
 //!
 //! # Rules
 //!
 //! - **Invalidate before a change is reachable.** The kernel's cache is invalidated before a reader can reach a change.
 //!   Without that, a reader gets a stale page after a checkpoint. The cache of a mount that has ended cannot be
 //!   invalidated, so its readers are shut out instead (`Database::replace_index`).
-//! - **No FUSE worker invalidates.** Without that, the kernel and the worker wait for each other.
+//! - **No FUSE worker invalidates.** A thread that answers the kernel's requests must not invalidate the cache. Without
+//!   that, the kernel and the worker wait for each other.
 
 use std::os::unix::fs::FileExt;
 
@@ -61,9 +71,9 @@ impl<'a> FileWriter<'a> {
 
     /// Cuts the database file to its committed size, for an application's checkpoint.
     pub fn truncate_checkpointed(&self, len: u64) -> Result<(), StoreError> {
-        // `history` notices that a local commit has become visible only when it looks at the wal-index, so make it look now. An
-        // application with `locking_mode=EXCLUSIVE` restarts the WAL next, without asking for a lock, and the wal-index then
-        // shows no trace of its last commit.
+        // `history` learns that a local commit has become visible only when it looks at the wal-index. This is its last
+        // chance: an application with `locking_mode=EXCLUSIVE` restarts the WAL next, without asking for a lock, and
+        // the wal-index then shows no trace of the last commit.
         self.history.refresh_visible();
         self.handles
             .files()?

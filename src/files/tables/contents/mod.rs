@@ -1,20 +1,30 @@
 //! Gives files new content within a transaction of the *tree*, the SQLite database of all ordinary files.
 //!
-//! A file's content is a list of ids, one for each *piece* of 64 KiB. A piece is a hole (zeros), a row of the tree, a
-//! *patch* (the differences from another piece), or a part of a *block* (a file of up to 4 MiB outside the tree). Files
-//! can share pieces and blocks, so each has a count of uses. When that is zero, it *expires*: it is deleted after a
-//! while. [`Contents::set_pieces`] keeps the counts in step with the lists.
+//! A file's content is a list of ids, one for each *piece* of 64 KiB. The id tells where the bytes are:
 //!
-//! This file also appends to files, and finds the files that use a block. [`lost_and_found`] stores the versions that
-//! have lost a conflict.
+//! | The piece is | Its bytes are | Its uses are counted for |
+//! |---|---|---|
+//! | A [`HOLE`] | Zeros | Nothing |
+//! | A part of a *block* ([`block_of`]) | In a file of up to 4 MiB outside the tree | The whole block |
+//! | A plain row | In the tree | That row |
+//! | A *patch* | In the tree, as the differences from another piece | That row, which uses the other piece |
 //!
-//! A writer collects its changes in a local *draft*, which has a random *stamp*. The stamp is stored with what the
-//! draft commits, so that a retry can tell what is done already.
+//! Files can share pieces and blocks, which is why their uses are counted. One without a use *expires*: it is deleted
+//! after a while.
+//!
+//! - [`Contents::set_new_version`] gives a file a new list. It calls [`Contents::set_pieces`], which keeps the counts
+//!   in step. If `[A, B]` becomes `[A, C]`, then `B` loses a use and `C` gains one.
+//! - [`Contents::append`] adds bytes to the end. They come from a *draft*, a node's local copy of an open file, which
+//!   is identified by a random *stamp*. The table `appends` notes how much of that draft is appended, so that a retry
+//!   does not append the same bytes twice ([`Contents::appended_up_to`]).
+//! - [`Contents::paths_with_blocks`] finds the files that use certain blocks.
+//! - [`lost_and_found`] stores the versions that have lost a conflict.
 //!
 //! # Rules
 //!
-//! - **No version refers to expired content.** A version is refused if one of its pieces has expired. That shows when its
-//!   uses are counted. Otherwise a file could share a piece that was deleted while the new version was being prepared.
+//! - **No version refers to expired content.** A version is refused if one of its pieces has expired, which shows when
+//!   the piece's count is raised. Otherwise a file could share a piece that was deleted while the new version was being
+//!   prepared.
 
 mod lost_and_found;
 
@@ -66,8 +76,9 @@ impl<'a> Contents<'a> {
 
     /// Replaces the file's list of pieces and adjusts their uses, without changing its version, size or times.
     ///
-    /// It also updates `loose_files`, the list of the files whose content the leader should move into blocks. A file is
-    /// listed if one of its ranges of 4 MiB is *loose*, which means that too much of it lies outside a single block.
+    /// It also updates `loose_files`, the list of the files whose content the leader should move into blocks. For that,
+    /// a file is divided into *ranges* of 4 MiB. It is listed if a range is *loose*: too many of the range's pieces lie
+    /// outside a single block, or its patches are too large.
     pub fn set_pieces(&self, file: FileId, pieces: &[PieceId]) -> Result<()> {
         let old = self.entries.pieces(file)?;
         // Add up by how much each count of uses changes, and note which ranges change. The last range is always among
@@ -80,8 +91,9 @@ impl<'a> Contents<'a> {
             changed_ranges.insert(index / RANGE_PIECES);
             let [old_id, new_id] =
                 [&old, pieces].map(|ids| ids.get(index).copied().unwrap_or(HOLE));
-            // Most small writes replace a piece by a patch on it. That only makes the patch's count 1, because the old
-            // piece loses the file's use and gains the patch's.
+            // Most small writes replace a piece by a new patch on that piece. The old piece then loses the file's use
+            // and gains the patch's, so its count stays. The call recognises this case, and sets the patch's count to
+            // 1.
             if self.pieces.count_if_new_patch_on(new_id, old_id)? {
                 continue;
             }
@@ -117,8 +129,8 @@ impl<'a> Contents<'a> {
         Ok(())
     }
 
-    /// Returns the offset in this node's draft with this stamp up to which its bytes are appended to the file. `None`
-    /// means that none are. A retry continues from there.
+    /// Returns how far this node's draft with this `stamp` has been appended to the file, as an offset in the draft. A
+    /// retry continues from there. `None` means that nothing of it has been appended.
     pub fn appended_up_to(&self, file: FileId, stamp: i64) -> Result<Option<u64>> {
         let size = self.transaction.value(
             "SELECT size FROM appends WHERE file = ? AND node = ? AND stamp = ?",
@@ -169,7 +181,8 @@ impl<'a> Contents<'a> {
         let files: Vec<FileId> = self.transaction.rows(query, [after, count], |row| row.get(0))?;
         let mut paths = Vec::new();
         for file in &files {
-            // A patch uses a block if the piece at the bottom of its chain lies in that block.
+            // A patch can be based on another patch. It uses a block if the first piece of that chain lies in the
+            // block.
             let base_of = |id| self.pieces.chain_of(id).map(|(base, _patches)| base);
             let bases = self.entries.pieces(*file)?.into_iter().map(base_of);
             let mut used = bases.collect::<Result<Vec<_>>>()?.into_iter().filter_map(block_of);

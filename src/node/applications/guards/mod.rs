@@ -4,9 +4,18 @@
 //! *grant* from the Raft leader. The grant's number is its *epoch*, which is the index of its log entry. The guard
 //! reports to this node twice a second, and each report renews the grant's lease.
 //!
-//! [`Guards::report`] refuses a second guard of the same application, stores the report, and passes it on to the leader
-//! ([`grants`]), and prepares the application's [`directory`] for a new grant. The stored reports tell where each instance
-//! listens ([`instances`]), and which problems the guards have found ([`problems`]). Those modules share [`Guards`].
+//! [`Guards::report`] handles a report in these steps:
+//!
+//! 1. It stores the report as a [`LocalGuard`]. If the last one came from a *rival*, another guard process of the same
+//!    application, the new guard is refused unless the rival stays silent ([`Guards::record_report`]).
+//! 2. It refuses to renew the lease of an instance that should end while the disk hangs.
+//! 3. It turns write-behind on or off, according to the report.
+//! 4. It passes the report on to the leader ([`grants`]), whose answer says whether the guard may run the application.
+//!    For a new grant, the application's [`directory`] is brought up to date.
+//! 5. It forgets a guard that has left or was refused.
+//!
+//! The stored reports also tell where each instance listens ([`instances`]), and which problems the guards have found
+//! ([`problems`]). These four modules add methods to [`Guards`], and use the fields that this file only initializes.
 
 mod directory;
 mod grants;
@@ -65,6 +74,7 @@ struct LocalGuard {
 /// The state of all guards on this machine. It exists once the mount is up.
 pub struct Guards {
     context: Arc<NodeContext>,
+    /// Forwards requests to the leader, and knows the health of this node's disk.
     coordinator: Arc<Coordinator>,
     /// The replicated directories and ordinary files.
     files: Arc<Files>,
@@ -177,6 +187,7 @@ impl Guards {
             self.context.databases.commit_wait_in(&report.options.directory)
         });
         let requests = previous.map_or_default(|guard| Arc::clone(&guard.requests));
+        // An instance that has closed its ports is *draining*: it only finishes the requests that it has.
         requests.set_draining(report.has_closed_ports());
         LocalGuard {
             reported_at,
