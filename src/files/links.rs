@@ -2,11 +2,21 @@
 //!
 //! Names are rows of the *tree*, the replicated SQLite database of all directories and ordinary files. What a program
 //! has written stays on its node as a *draft* until it is *published* (committed to a quorum). Other nodes must never
-//! see the new name with old or partial content. So a hard link first publishes the file's drafts, and a first name is
-//! committed in one transaction with the content.
+//! see the new name with old or partial content. So [`Links::link`] has two cases:
 //!
-//! An *application* is a service that the cluster runs on one node at a time. Only that node has the application's
-//! *grant*, the right to write its directory. On the other nodes, [`find_to_change`] refuses any new name there.
+//! 1. A file from `O_TMPFILE` exists only as a draft. [`Links::give_first_name`] uploads the content, and then commits
+//!    the name and the content in one transaction of the tree.
+//! 2. Any other file gets a hard link. Its drafts are published first, and then the name is added.
+//!
+//! Each change is written as a closure over the tree's [`Tables`]. It is handed to one of two services of the shared
+//! [`Context`]:
+//!
+//! - The `queue` commits it as a transaction. Case 1 needs that, because only a transaction can store uploaded content.
+//! - The `recorder` serves case 2. It also commits a transaction, except in the directory of an *application* that runs
+//!   on this node. There it replicates only the [`Action`], a small description of the change, which is cheaper.
+//!
+//! An application is a service that the cluster runs on one node at a time. Only that node may write the application's
+//! directory. On the other nodes, [`find_to_change`] refuses any new name there.
 
 use std::sync::Arc;
 
@@ -47,7 +57,8 @@ impl Links {
 
     /// Gives a file the further name `name` in the directory `parent`. Returns its entry under the new name.
     ///
-    /// `instance` is the version of the file that the kernel's inode stands for, and `thread` is the calling thread.
+    /// `instance` is the version of the file that the kernel's inode stands for. `request` says whether the kernel has
+    /// sent this call before, and `thread` is the calling thread.
     pub async fn link(
         &self,
         instance: FileInstance,
@@ -93,8 +104,7 @@ impl Links {
                 _ => Err(Errno(libc::EEXIST)),
             }
         };
-        // The recorder runs `link` on the newest tree. In the directory of an application that runs here, it replicates
-        // only the `Action`, and elsewhere it commits a transaction.
+        // The recorder runs `link` on the newest tree.
         self.context
             .recorder
             .change(ChangeScope::new(&[parent, instance.file], ChangeKind::NewName), link)
@@ -121,8 +131,9 @@ impl Links {
         // No write may change the draft while it is uploaded and committed.
         let _writer = open.writer.lock().await;
         let unnamed = open.draft.lock().state.entry.clone();
-        // Another node may replace the file right after the commit. This hold keeps the committed content from being
-        // deleted before the draft refers to it, at the end of this function.
+        // Another node may replace the file right after the commit, which leaves the committed content unused. But the
+        // draft will refer to that content at the end of this function. This hold keeps it from being deleted until
+        // then.
         let _hold = self.context.tree.holds.take();
         let mut retries = 0;
         let NamedFile { entry, pieces, path } = loop {
@@ -146,8 +157,7 @@ impl Links {
         Ok(entry)
     }
 
-    /// Commits one attempt of [`Self::give_first_name`]. Uploaded content can be stored only by a transaction, so this
-    /// uses the commit queue and not the recorder.
+    /// Commits one attempt of [`Self::give_first_name`]. `unnamed` is the entry that the file has in its draft.
     async fn commit_name_and_content(
         &self,
         upload: Upload,
@@ -162,7 +172,8 @@ impl Links {
             let mut entry = insert_once(tables, at_name, &unnamed, (parent, &name))?;
             let pieces = upload.store(tables)?;
             entry.mtime_ns = unnamed.mtime_ns;
-            // As with any published draft, the stamp lets the draft recognize this version as its own.
+            // The stamp is a number that the draft has chosen. After a timeout, the draft finds it in the entry if its
+            // commit has succeeded.
             entry.stamp = unnamed.stamp;
             tables.contents().set_new_version(&mut entry, &pieces, unnamed.size)?;
             Ok(NamedFile { entry, pieces, path: tables.entries().path(unnamed.id)? })

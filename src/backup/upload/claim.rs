@@ -1,17 +1,26 @@
 //! Makes a Raft leader the only writer of a backup *target* (a bucket or a directory), or finds that it must leave that
 //! alone.
 //!
-//! The target's *catalog* is its index, a series of numbered revisions. To *claim* the catalog, a leader stores a new
-//! random *token* ([`BackupClaim`]) on a quorum, and writes it into the next revision. Each new leader does that. From
-//! the token that it finds there, it learns whose backup this is ([`Ownership`]).
+//! The target's *catalog* is its index, a series of numbered revisions. Each new leader *claims* the catalog: it stores
+//! a new random *token* ([`BackupClaim`]) on a quorum, and writes it into the next revision. [`claim`] takes these
+//! steps:
 //!
-//! A *takeover* is a claim of a catalog that is not simply this cluster's. Every database is then backed up afresh, and
-//! the catalog gets a new random number, its `lineage`. That number exposes a clone of the cluster:
+//! 1. It reads the catalog, and learns from the last token whose backup this is ([`Ownership`]).
+//! 2. It checks that this leader may continue the backup: [`check_no_fork`] for the cluster's own, or
+//!    [`check_original_is_gone`] for the one from which the cluster was restored. [`check_clock`] follows in any case.
+//! 3. If the backup's history is not continued, the claim is a *takeover*. [`reset_after_takeover`] then has every
+//!    database backed up afresh, and gives the catalog a new `lineage`.
+//! 4. [`write_claim`] writes the next revision.
 //!
-//! 1. A clone is started from copies of the disks. It knows the catalog's token, and claims it like any next leader.
-//! 2. The original's leader finds an unknown token in the middle of its term. The lineage is unchanged, so this was no
-//!    takeover by an operator.
-//! 3. That leader answers with a takeover. The clone does not know the new token, and is refused from then on.
+//! The token and the `lineage` are both random numbers in the catalog. The token changes with each leader, and the
+//! lineage only at a takeover. Together they expose a clone of the cluster:
+//!
+//! - A clone is started from copies of the disks. It knows the catalog's token, and claims it like any next leader.
+//! - The original's leader finds an unknown token in the middle of its term. The lineage is unchanged, so this was no
+//!   takeover by an operator.
+//! - That leader answers with a takeover. The clone does not know the new token, and is refused from then on.
+//!
+//! For each database the catalog lists a *line*, which is a full copy with the changes that were uploaded after it.
 //!
 //! # Rules
 //!
@@ -107,7 +116,8 @@ pub fn claim(
         return Err(BackupError::OtherCluster { place: target.url_of(""), name });
     }
 
-    // Note which uploads the last leader has left open, and then find out how far they really reach.
+    // A line is open while a leader extends it, and may then reach further than the catalog says. Note which lines the
+    // last leader has left open, and then look in the target for their real ends.
     let predecessor =
         if ownership == Ownership::Ours { Predecessor::from_catalog(&catalog) } else { None };
     close_open_lines(target, &mut catalog)?;
@@ -139,9 +149,8 @@ pub fn claim(
     Ok(Claimed { catalog, predecessor })
 }
 
-/// After a takeover, the backup may hold another history. So each database's *line*, its full copy with the later
-/// changes, is marked as stale, which makes the next upload begin a new one. The results of earlier test restores
-/// (drills) prove nothing any more.
+/// After a takeover, the backup may hold another history. So each database's line is marked as stale, which makes the
+/// next upload begin a new line. The results of earlier test restores (drills) prove nothing any more.
 fn reset_after_takeover(catalog: &mut Catalog) {
     catalog.summary.lineage = rand::random();
     catalog.summary.drill = None;
@@ -234,5 +243,6 @@ fn is_ahead(catalog: &Catalog, committed: &CommittedVersions) -> bool {
         })
     };
     // `live` gives the newest line of each database that was not deleted.
+    // Both `index` fields are indexes of the Raft log.
     catalog.summary.index > committed.index || catalog.live().any(is_line_ahead)
 }

@@ -1,17 +1,27 @@
 //! The background jobs that write and remove the data of *kept states*, the daily, weekly, monthly and named restore
 //! points.
 //!
-//! The continuous backup expires after `backup.keep`, so a kept state needs its own *copy* of each database. The copies
-//! of one database form a *chain*, which the *catalog*, the index of the backup, lists:
+//! The continuous backup, which has each database's recent transactions, expires after `backup.keep`. So a kept state
+//! needs its own *copy* of each database. The copies of one database form a *chain*, which the *catalog*, the index of
+//! the backup, lists:
 //!
 //! ```text
 //! state:  Monday      Tuesday, Wednesday          Thursday
 //! copy:   all pages   pages changed since Monday  pages changed since Tuesday
 //! ```
 //!
-//! Here the database did not change on Wednesday, so one copy serves two states. [`Copying`] appends the copies for new
-//! states, and takes those of expired states out of the chains. [`sweep`] removes their files later. The jobs read only
-//! the backup, so they hold back no writer, and each state has been restored once before it is kept.
+//! Here the database did not change on Wednesday, so one copy serves two states. A [`KeptCopy`] is one link of the
+//! chain, and its [`CopyContent`] names its files: the pages, in the LTX format, and the checksums of all the
+//! database's pages.
+//!
+//! 1. A new state is `Pending`, which means that only the continuous backup has it. [`Copying::run`] appends a copy to
+//!    the chain of each database that has changed. [`write_copy`] makes that copy: it restores the database, and
+//!    uploads the pages whose checksums differ from those of the last copy.
+//! 2. The same job takes the copies of expired states out of the chains ([`drop_copy`], [`merge`]).
+//! 3. A later job, [`sweep`], removes their files.
+//!
+//! The jobs read only the backup, so they hold back no writer, and each state has been restored once before it is kept.
+//! Damage in the backup does not stop [`Copying`]. It notes the damage, and goes on with the next database or state.
 //!
 //! # Rules
 //!
@@ -100,7 +110,8 @@ impl Copying {
         time_ms: i64,
     ) -> Result<Stage, BackupError> {
         let target = &context.target;
-        // The backup's record of the positions that all databases had in this state is called a moment.
+        // Find the state's *moment*, the backup's record of each database's position (transaction id and checksum) at
+        // that time.
         let needs_every_database = &|_: &DatabaseName| true;
         let search =
             MomentSearch::ignoring_horizon(target, catalog, time_ms, needs_every_database)?;
@@ -160,8 +171,8 @@ fn is_up_to_date(last: Option<&KeptCopy>, position: Option<Position>, time_ms: i
     let Some(current) = last.filter(|last| last.superseded_at_ms.is_none()) else {
         return position.is_none();
     };
-    // A damaged copy is replaced for each new state. But if an earlier run of the job has made it for this same state,
-    // the state has had its attempt.
+    // An unchanged database needs a new copy only if its last copy is damaged. That is tried once for each state, so
+    // not if an earlier run of the job has made the damaged copy for this same state.
     let is_for_this_state = current.from_ms == time_ms;
     Some(current.position) == position && (current.intact_content().is_some() || is_for_this_state)
 }
@@ -194,7 +205,8 @@ fn write_copy(
         last_sums = read_sums(target, &content.sums_path(), content.pages, last.position.checksum)?;
     }
     let time_ms = context.cluster.now_ms();
-    // The copy's files get the same unique name, with different extensions. A later merge replaces only that of the pages.
+    // All files of the copy get this name, with different extensions. It is stored twice, because a later merge writes
+    // the pages under a new name, and keeps the file with the checksums.
     let stem = unique_name(time_ms);
     let content = CopyContent {
         pages_stem: stem.clone(),

@@ -13,9 +13,13 @@
 //! If the lock is held, a recall releases nothing. It only ends the caching, so the program sends its unlock as usual.
 //! A missing recall makes somebody wait, but never grants a lock wrongly.
 //!
-//! The gate's `hold` describes the holder of the write lock, which can be cached too ([`super::cached_write_lock`]). A
-//! cache also tells its program the database's current transaction numbers ([`LockCaches::share_txids`]). Replies go
-//! into `deferred`, which sends them when the database's mutex is released.
+//! [`LockCaches`] has the caches of one database, and does step 1. It also uses them to tell the programs the
+//! database's current transaction numbers ([`LockCaches::share_txids`]). The write lock can be cached too, which
+//! [`super::cached_write_lock`] handles.
+//!
+//! The recalls of step 3 are methods of [`Database`], the daemon's object for one replicated database. They get the
+//! [`State`] that its mutex guards, with the `gate` and the `lock_caches`. An unlock may let the gate answer waiting
+//! requests. Those replies go into `deferred`, which sends them when the mutex is released.
 //!
 //! # Rules
 //! - **Only idle locks are touched.** A cached lock stays in the daemon's table. The daemon takes it back, or moves its
@@ -130,6 +134,7 @@ impl LockCaches {
     /// The cache of the program that holds the WAL's write lock. It is `None` for a writer with a rollback journal, and
     /// if the daemon itself holds the lock.
     pub fn of_writer(&self, gate: &Gate) -> Option<&LockCache> {
+        // The gate's `hold` describes the holder of the write lock.
         let hold = gate.hold.filter(|hold| !hold.has_journal())?;
         let owner = hold.application()?;
         self.all.iter().find(|cache| (cache.handle, cache.owner) == (hold.handle.0, owner.0))
@@ -235,7 +240,8 @@ impl Database {
     pub(super) fn end_lock_caches(self: &Arc<Self>, ends: impl Fn(&LockCache) -> bool) {
         self.with_state(|state, deferred| {
             if state.lock_caches.of_writer(&state.gate).is_some_and(&ends) {
-                // The gate has to know of a transaction under the cached write lock before that lock is recalled.
+                // The program may have begun a transaction under its cached write lock, without any request. The gate
+                // has to learn of that transaction before the lock is recalled.
                 self.notice_next_transaction(state, deferred);
                 self.recall_write_lock(state, deferred);
             }

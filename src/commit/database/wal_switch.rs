@@ -4,9 +4,15 @@
 //! The daemon does that in a transaction of its own, which is replicated like a program's. Open connections notice it at
 //! their next lock, by the change counter (SQLite file format, 1.3).
 //!
-//! The *gate*, the state machine with the database's locks, picks the time. [`Storage::gate_mode`] tells it whether the
-//! database is to be switched, and it then calls for [`Database::switch_to_wal`]. It keeps all programs out between the
-//! events `WalSwitchBegins` and `WalSwitchEnds`.
+//! 1. The *gate*, the state machine with the database's locks, picks the time. [`Storage::gate_mode`] tells it whether
+//!    the database is to be switched. [`Storage`] has the database's files, and the flag `is_exempt_from_wal_switch`
+//!    for a database that has to keep its rollback journal.
+//! 2. The gate calls for [`Database::switch_to_wal`]. [`Database`] is the daemon's object for one replicated database,
+//!    with the gate and the storage. The gate keeps all programs out from the event `WalSwitchBegins` on.
+//! 3. [`WalSwitch::begin`] writes the new header into the *overlay*, which keeps uncommitted pages out of the database
+//!    file. The transaction is then proposed to the Raft log.
+//! 4. When the log has answered or the time is up, [`Database::end_wal_switch`] cleans up with [`WalSwitch::end`], and
+//!    lets programs in again with the event `WalSwitchEnds`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,7 +60,9 @@ impl Storage {
 
     /// Exempts the database from the switch if an extension keeps bytes at the end of each page, such as a checksum
     /// (SQLite file format, 1.3.4), which the change of page 1 would invalidate. Returns whether it is exempt.
-    /// This runs before each switch, so it does no harm if [`Self::note_journal_commit`] clears the flag.
+    ///
+    /// [`Self::note_journal_commit`] writes the same flag, and may clear it. That does no harm, because this check is
+    /// repeated before each switch.
     fn exempt_if_bytes_reserved(&self) -> bool {
         let header = self.store().handles().header().ok().flatten();
         let has_reserved_bytes = header.is_some_and(|header| header.reserved > 0);
@@ -77,7 +85,7 @@ impl Database {
             let tracker = WriteTracker::with_changed_pages(&self.storage);
             state.transaction =
                 Some(OpenTransaction::new(self.store.committed_position(), tracker));
-            // Write the new header into the overlay, where uncommitted pages wait, and commit it.
+            // Write the new header into the overlay, and commit it.
             match self.wal_switch.begin(&self.store) {
                 Ok(changes) => {
                     let this = Arc::clone(self);
@@ -85,7 +93,8 @@ impl Database {
                         let runtime = this.shared.runtime.clone();
                         runtime.spawn_blocking(move || this.end_wal_switch(result.is_ok()));
                     }));
-                    // A commit needs the file operation that completes it, but the daemon has no journal to end.
+                    // A program's commit holds back its last operation on the journal, such as the deletion, until the
+                    // log has answered (`Withheld`). The daemon has no journal, so only `reply` waits for that answer.
                     let operation = JournalOperation::NoJournal;
                     self.begin_commit(
                         state,

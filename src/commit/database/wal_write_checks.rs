@@ -11,7 +11,12 @@
 //! so only its writes show where the next transaction begins. It may also keep a *private* wal-index in its own memory,
 //! and the daemon then has to update the shared one.
 //!
-//! The *gate* is the state machine with the database's locks, and its `hold` describes the holder of the write lock.
+//! [`Storage`] has the database's files, and [`State`] is what its mutex guards. Two parts of the state matter here:
+//!
+//! - `gate` is the state machine with the database's locks. Its `hold` describes the holder of the write lock, with the
+//!   [`Phase`] of the holder's transaction.
+//! - `transaction` is what the daemon tracks of that transaction. It has the capture, and the `stage`, which says how
+//!   far the COMMIT has come on its way through the Raft log.
 
 use super::error_log::UNKNOWN_PID;
 use super::exclusive_use;
@@ -61,7 +66,8 @@ pub fn track_wal_write(
         capture.set_exclusive_writer();
     }
     match capture.on_write(&wal, offset, data) {
-        // A write after the commit begins the next transaction, so it is checked again with a new capture.
+        // With exclusive use, a write after the commit begins the next transaction. The daemon starts a new capture for
+        // that transaction, and checks the write again.
         Err(CaptureError::SecondTransaction { .. }) if has_committed && has_exclusive_use => {
             exclusive_use::begin_after_commit(storage, state, JournalMode::Wal)?;
             track_wal_write(storage, state, writer, offset, data)
@@ -93,14 +99,15 @@ pub fn track_wal_write(
     }
 }
 
-/// Fails unless the holder of the write lock may write in this `phase`. Returns whether it has committed a transaction
-/// under the same lock already.
+/// Fails unless the holder of the write lock may write in this `phase`. Returns `Ok(true)` if the holder has committed
+/// a transaction under the same lock already, and `Ok(false)` if it has not.
 fn check_phase(phase: Option<Phase>, commit_stage: &CommitStage) -> Result<bool, Errno> {
     match phase {
         Some(Phase::Writing) => Ok(false),
         // The previous daemon did not answer this write before it restarted, and the kernel sends it again.
         Some(Phase::Committing) if commit_stage.was_proposed_before_restart() => Ok(false),
-        // `Pending` is a commit that has been written ahead of the Raft log, as with write-behind.
+        // With `Pending`, the commit's last write has returned before the Raft log has accepted it, as with
+        // write-behind.
         Some(Phase::Committed { .. } | Phase::Pending) => Ok(true),
         // A writer whose transaction is undecided or has failed gets errors until it releases the lock.
         _ => Err(Errno(libc::EIO)),
@@ -109,8 +116,9 @@ fn check_phase(phase: Option<Phase>, commit_stage: &CommitStage) -> Result<bool,
 
 /// Returns the pid of the holder of the WAL's write lock, if the write comes from that process, and otherwise `None`.
 ///
-/// The kernel reports a lock owner with each write. With POSIX locks, it is the owner of the write lock. With open file
-/// description locks it differs, so the pids are compared, and the owner is then remembered in `write_owner`.
+/// The kernel reports a lock owner with each write, `writer.owner`. With POSIX locks, that is the owner of the write
+/// lock. With open file description locks the two owners differ, so the pids are compared instead. After a match,
+/// `write_owner` remembers the write's owner, which spares the transaction's later writes the lookup of the pid.
 fn authorise_writer(state: &mut State, writer: Writer<'_>) -> Option<u32> {
     let hold = state.gate.hold.as_ref().filter(|hold| !hold.has_journal())?;
     let transaction = state.transaction.as_mut()?;

@@ -1,11 +1,20 @@
 //! Answers the FUSE calls that make an open ordinary file's writes safe: fsync, flush (`close`) and release.
 //!
 //! Writes collect on their node in a *draft*. These calls *publish* it: they commit it to a quorum as the file's next
-//! version. If the draft loses a conflict with another node, its writes go to `lost+found` instead, and the next
-//! `close` or `fsync` of each writing handle reports that with EIO. A draft that must never be published, for example
-//! because its program has lost a file lock, is *fenced*, and always reports it.
+//! version. They are methods of [`FileContent`], which answers all calls on the handles of ordinary files. Its
+//! `publisher` does the committing, and its `context` has the table of the open files, each with its draft.
 //!
-//! A `thread` argument is the id of the program's thread that makes the call.
+//! | Method | The kernel calls it for | It publishes |
+//! |---|---|---|
+//! | [`FileContent::sync`] | `fsync` | always |
+//! | [`FileContent::flush`] | each `close` of a descriptor | if the handle can write |
+//! | [`FileContent::release`] | the end of a handle, which duplicated descriptors share | for the last writing handle |
+//!
+//! If the draft loses a conflict with another node, its writes go to `lost+found` instead. The next `close` or `fsync`
+//! of each writing handle then fails with EIO, once ([`report_lost_writes`]). A draft that must never be published, for
+//! example because its program has lost a file lock, is *fenced*. For such a draft the error is repeated each time.
+//!
+//! An `instance` argument names one open version of a file, and `thread` is the id of the program's calling thread.
 
 use super::{FileContent, UNKNOWN_THREAD};
 use crate::error::{FileError, Result};
@@ -15,8 +24,9 @@ use crate::publish::Cause;
 use litefs_py_base::procfs::process_and_parent;
 
 impl FileContent {
-    /// fsync(2). It publishes the draft. The file may lie in the directory of an *application*, a service that this node
-    /// runs for the cluster, whose changes may return before a quorum has them. It then waits for those too.
+    /// fsync(2). It publishes the draft, and then waits for one more kind of change. In the directory of an
+    /// *application*, a service that this node runs for the cluster, a change may return before a quorum has it. If the
+    /// file lies in such a directory, the call waits for those changes too.
     pub async fn sync(&self, instance: FileInstance, thread: u32) -> Result<()> {
         let open = self.context.open_files.get(instance)?;
         // If the program syncs after each append, later appends are published without waiting for the call.
@@ -47,8 +57,9 @@ impl FileContent {
             return Ok(());
         }
         let published = self.publisher.publish(&open, Cause::Call(thread)).await;
-        // A temporary error, such as a missing quorum, is not reported to a process that has written nothing, as long
-        // as the processes that have written will close the file themselves.
+        // A temporary error, such as a missing quorum, is not reported to a process that has written nothing, such as a
+        // new child that closes its parent's log. The processes that have written must still have the file open, so
+        // that they learn of an error themselves.
         let failed_temporarily = published.as_ref().is_err_and(FileError::is_temporary);
         if failed_temporarily && self.is_left_to_writers(&open, thread).await {
             return Ok(());
@@ -81,7 +92,8 @@ impl FileContent {
     }
 }
 
-/// Returns the handles that this thread's process has opened. If there are none, it may be using any, so all count.
+/// Returns the handles for which an `fsync` by this thread reports lost writes: those that its process has opened. A
+/// process that has opened none may have inherited any of them, so all handles are returned then.
 fn handles_to_report_to(state: &DraftState, thread: u32) -> Vec<u64> {
     let process = process_and_parent(thread).map(|(process, _)| process);
     let is_own = |handle: &u64| state.opener_pid(*handle) == process;

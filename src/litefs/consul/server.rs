@@ -9,7 +9,15 @@
 //! cannot lead to two primaries: a lease is granted only when the log has granted it, and a session that no quorum has
 //! confirmed for too long has ended (`renewal_reply` in `lease/holding.rs`).
 //!
-//! `state.lease()` is the replicated lease, and `self.local_lease` is what this daemon remembers of its own sessions.
+//! [`serve`] sets up the routes. [`respond`] enforces the time limit, and passes each Consul request to
+//! [`Litefs::decide`]. [`Litefs`] is the daemon's supervisor of this node's LiteFS process. This file uses these of its
+//! fields:
+//!
+//! - `raft.state().lease()` is the lease as the log has it. Its *holder* is the primary's node and session.
+//! - `local_lease.confirmation` says how recently a quorum has confirmed this node's session, or that it has ended.
+//! - `local_lease.requested` has the sessions for which this node has asked the log for the lease.
+//! - `attachment.allowed_tenure` names the primary from which this node's LiteFS may replicate.
+//! - `tunnels` has the local sockets through which this node's LiteFS reaches that of the primary.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,8 +123,9 @@ impl Litefs {
 
     /// Tells a replica which node is the primary, and opens a tunnel to that node's LiteFS.
     ///
-    /// LiteFS overwrites databases that differ from the primary's. So the answer is "no primary" until `crate::attachment`
-    /// has saved copies of those, and has stored the primary's serial number (`period_number`) as the allowed one.
+    /// A replica overwrites its databases that differ from the primary's. So `crate::attachment` first saves copies of
+    /// them, and the answer is "no primary" until it is done. It then sets `allowed_tenure` to the holder's
+    /// `period_number`. That number rises whenever a node takes the lease, so each new primary needs a new check.
     async fn primary_reply(&self) -> Reply {
         let state = self.raft.state();
         let allowed = *self.attachment.allowed_tenure.lock();
@@ -139,7 +148,8 @@ impl Litefs {
         // LiteFS was told that this session has ended, but the log still names it as the holder. It must not be revived.
         let is_ending = self.local_lease.confirmation.lock().has_ended(&session)
             && lease.holder().is_some_and(is_this_session);
-        // The cluster must not use the built-in engine, and this node must be a voter that may be primary and is not stopping.
+        // The cluster must replicate with LiteFS, and not with the daemon's own engine. This node must be a Raft voter
+        // that may be primary, and must not be stopping.
         let may_write =
             self.cluster_admits_litefs() && self.is_voting_candidate() && !self.is_retiring();
         if is_ending || !may_write || !lease.is_free_for(self.node_id, &session) {

@@ -2,13 +2,18 @@
 //!
 //! That lock is byte 120 of the wal-index (`Shm`), RESERVED with a rollback journal, or all lock bytes for *exclusive
 //! use* (`locking_mode=EXCLUSIVE`). A writer also needs the *cluster lock*, the leader's permission for this node to
-//! write. The [`Gate`], a state machine without I/O that pushes its answers onto a [`Step`], takes three steps:
+//! write.
+//!
+//! The [`Gate`] is a state machine without I/O that decides who may use the database's files on this node: a local
+//! application, or the daemon with the transactions of other nodes. Its `locks` are the byte-range locks of both. A
+//! [`Step`] brings the node's present `conditions`, such as the time and the Raft term, and collects the answers and
+//! other `effects`, which the gate's caller carries out. A request passes through three functions:
 //!
 //! 1. `handle_write_request` checks the local obstacles, so that the node does not take the cluster lock for a program that
 //!    cannot write anyway.
 //! 2. `wait_for_cluster_lock` puts the request into `awaiting_cluster_lock`, and asks the leader.
 //! 3. `try_answer_writer` runs after each relevant event. Once the node has the cluster lock and the files have caught
-//!    up with the Raft log, the application gets a [`Hold`], the record of its write transaction.
+//!    up with the Raft log, the application gets the lock. The gate's `hold` then describes its write transaction.
 //!
 //! There is never more than one hold or one waiting request, because step 1 refuses everybody while there is either.
 //! The refusals `Busy`, `Taken` and `NotInTime` are all EAGAIN to the program, and differ only in the daemon's logs and
@@ -41,7 +46,8 @@ fn is_reader_of_new_database(request: LockRequest) -> bool {
 }
 
 /// Whether the process that has `hold` with a rollback journal, and has changed nothing under it, now asks for the write
-/// lock of the WAL. That request comes from a second connection, which has opened the WAL and for which the first waits.
+/// lock of the WAL. The process then has two connections: the first has the hold, and the second has opened the WAL and
+/// makes this request. The first connection waits for the second.
 fn moves_to_wal(hold: Hold, request: LockRequest, conditions: &Conditions) -> bool {
     hold.has_journal() && request.file == LockFile::Shm && !conditions.has_uncommitted_changes
 }
@@ -102,7 +108,8 @@ impl Gate {
     }
 
     fn local_obstacle(&self, request: LockRequest, conditions: &Conditions) -> Option<Obstacle> {
-        // The node is stopping or read-only, or the WAL's tail has commits that the Raft log has refused.
+        // This node may not write now, for example because it is stopping. Or the WAL ends with commits (its `tail`)
+        // that the Raft log has refused, and that the daemon has to undo first.
         if conditions.is_closed_to_writers || self.tail.needs_undo() {
             return Some(Obstacle::Other);
         }
@@ -125,9 +132,11 @@ impl Gate {
     ) {
         let now = step.conditions.now;
         let time = step.conditions.lock_wait;
-        // The node keeps asking for the cluster lock for a while after this time.
+        // If this request times out, the program will probably retry. So the node keeps asking for the cluster lock for
+        // a while after the last request.
         self.last_write_request_at = Some(now);
-        // Its *turn*, for which it keeps that lock, is longer if its programs write without a pause.
+        // The node's *turn* is how long it may keep the cluster lock while another node waits. The turn is longer if
+        // the requests follow each other without a pause.
         self.turn.note_request(now);
         self.awaiting_cluster_lock = Some(WaitingRequest { id, request, deadline: now + time });
         self.try_answer_writer(step);
@@ -157,8 +166,9 @@ impl Gate {
         // The transactions of other nodes wait in `queue`, and are `applying` while the daemon writes them into the files.
         let has_unapplied_work =
             !self.queue.is_empty() || self.applying.is_some() || self.tail.needs_undo();
-        // Without such work, the files are as far as the node's log. During the installation of a snapshot they can be
-        // further, because this database gets its content before the log moves on.
+        // Without such work, the files have all that this node has applied of the log (`log_applied_index`). The last
+        // entry that this database's readers see (`visible_index`) can be later still during the installation of a
+        // snapshot, because the database gets its content before the log moves on.
         let files_index = self.visible_index.max(conditions.log_applied_index);
         // `held.index` is the database's last entry when the cluster lock was granted.
         let is_caught_up = !has_unapplied_work && files_index >= held.index;

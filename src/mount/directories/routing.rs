@@ -1,15 +1,23 @@
 //! Decides whether a request is about a database or about the tree, calls its handler, and sends the answer.
 //!
 //! The *tree* is the replicated store of directories and ordinary files. Each of its inodes is an *instance*: a directory,
-//! or one open version of a file. Databases are stored outside it, and `self.shared` has their handlers. A file can
-//! become a database and the reverse, while the kernel keeps using the same inode. So [`TreeContext::resolve`] first maps
-//! the inode in the request to the one that it stands for at the moment, which is called `inode` here.
+//! or one open version of a file. Databases are stored outside it, and [`instance_of`] returns `None` for their inodes.
+//!
+//! [`TreeContext`] is the state that all requests of one mount share. Its `tree` serves the tree, and its `shared` has
+//! the handlers for databases. A [`Call`] is one request together with that state.
+//!
+//! A file can become a database and the reverse, while the kernel keeps using the same inode. For example, a program
+//! copies `app.db` onto the mount as an ordinary file, and SQLite's first lock makes it a database. So there are two
+//! inodes here: `request.node` is the kernel's, and `inode` is the one that it stands for now
+//! ([`TreeContext::resolve`]).
 //!
 //! A request takes one of two paths:
 //!
 //! - If [`TreeContext::inode_for_fast_path`] finds that the tree is not involved, the FUSE worker calls the handlers for
-//!   databases at once. This is the fast path for SQLite's transactions.
-//! - Any other request runs as an async task in [`TreeContext::route_and_reply`], because it may wait for the cluster.
+//!   databases at once. This is the *fast path*, for SQLite's transactions.
+//! - Any other request may wait for the cluster, and takes the *slow path*, an async task.
+//!   [`TreeContext::route_and_reply`] gets an [`Answer`] from the handler that [`Call::run`] picks, and sends it. That
+//!   answer may also be to pass the request on to the handlers for databases.
 //!
 //! The kernel grants a `flock` on a directory without asking the daemon. So both paths also make sure that the node has
 //! taken the caller's locks on directories in the cluster (`directory_locks`), before the caller relies on them.
@@ -74,14 +82,16 @@ impl TreeContext {
 
     /// Whether an `fcntl` lock on a file of a database needs no preparation.
     fn can_lock_on_fast_path(&self, inode: INodeNo, request: &Request<'_>, lock: &Lock) -> bool {
+        // The caller may hold a `flock` on a directory that the node has yet to take in the cluster.
         if lock.kind != libc::F_UNLCK
             && self.directory_locks.quick_check(request) == Readiness::MustAcquire
         {
             return false;
         }
         let Some(database) = self.database_of_main_file(inode) else { return true };
-        // A main file can be known under two inodes: the database's own, and that of the file which it began as. Each has
-        // its own page cache, so only one may be used. The slow path chooses that one, and refuses the other.
+        // The kernel can know a main file under two inodes: the database's own, and that of the ordinary file which it
+        // was before. Each inode has its own page cache, so programs may use only one of them, `main_inode`. The slow
+        // path chooses that inode, and refuses the other.
         let uses_main_inode = database.main_inode.get() == Some(&request.node);
         uses_main_inode && stays_a_database(&database, &request.operation)
     }

@@ -1,8 +1,18 @@
 //! Tracks two transactions of a database: the *head*, which is the last one that the Raft log has committed, and
 //! `visible`, which is the last committed one that new readers see.
 //!
+//! The two differ only between the log's commit of a local transaction and the moment at which SQLite *publishes* it,
+//! by adding its frames to the wal-index. No request tells the daemon of that write to shared memory, so it polls the
+//! wal-index.
+//!
 //! Each transaction is an entry of the Raft log, and leads to a *position*: a transaction number with the checksum of
-//! the database after it. [`History`] computes and checks that position, and then records the transaction:
+//! the database after it. [`History`] keeps the head, `visible` and the checksum of every page in a [`HistoryState`].
+//! After the methods that read that state, this file follows the way of a new transaction:
+//!
+//! 1. [`History::check_header`] makes sure that a transaction from another node builds on the head.
+//! 2. [`History::preview`] computes the new position and page checksums, a [`Preview`], and changes nothing.
+//!    [`History::verify`] does that for another node's transaction, and compares the result with that node's.
+//! 3. One of three methods records the preview:
 //!
 //! | The transaction was | When | Method | Advances |
 //! |---|---|---|---|
@@ -10,8 +20,7 @@
 //! | appended to the WAL by the daemon | WAL mode, from the Raft log | [`History::publish_appended`] | both |
 //! | written into the database file | rollback-journal mode, some snapshots | [`History::record_file_write`] | both |
 //!
-//! All three methods also update the page checksums, and save the state for the next daemon. After a local commit,
-//! `visible` follows when SQLite *publishes* the transaction, by adding its frames to the wal-index.
+//! All three also update the page checksums, and save the state for the next daemon.
 //!
 //! The submodules have the other methods: [`publish`] for a writer that dies before it publishes, [`tail`] and
 //! [`withdrawn_group`] for commits that are published before the Raft log has accepted them, [`recovery`] for the replay

@@ -9,7 +9,12 @@
 //! | A place inside the project | `project/data` on the mount | `data` |
 //! | Any other place | `volumes/db` on the mount | `replicated/volumes/db` |
 //!
-//! The user's Compose files stay unchanged. An *override file* makes the containers mount these copies.
+//! The user's Compose files stay unchanged. An *override file*, a further Compose file, makes the containers mount
+//! these copies. [`Handback::copy_project`] copies the data and builds the overrides, and
+//! [`Handback::write_compose_files`] writes them.
+//!
+//! A [`Handback`] is the plan for copying one application out of the cluster. It has the `destination`, the `settings`
+//! with which the cluster has run the application, and its places in `payload.places`.
 
 use super::{Handback, MARKER as INCOMPLETE_COPY_MARKER};
 use std::fs;
@@ -28,9 +33,9 @@ use litefs_py_guard::tree::{join, remove_all};
 const VOLUMES_DIRECTORY: &str = "replicated";
 
 impl Handback {
-    /// Fills the destination, and returns the command that starts the project there. `project` has the stored files
-    /// and images. `model.config` is the configuration that the cluster has run, and `layout` says which of its mounts
-    /// are replicated.
+    /// Fills the destination, and returns the command that starts the project there. `project` is what the cluster has
+    /// recorded of the user's files and images, and `store` has the archive of those files. `model.config` is the
+    /// configuration that the cluster has run, and `layout` says which of its mounts are replicated.
     pub(super) fn copy_project(
         &self,
         project: &ProjectCopy,
@@ -67,6 +72,7 @@ impl Handback {
             let source = self.settings.app_directory().join(&place.path_on_mount);
             if source.exists() {
                 // If the whole project directory is a place, its copy replaces the files that were just unpacked.
+                // The marker, which says that the destination is not complete yet, has to stay.
                 let entries = fs::read_dir(&target).into_iter().flatten().flatten();
                 for entry in entries.filter(|entry| entry.file_name() != INCOMPLETE_COPY_MARKER) {
                     remove_all(&entry.path()).map_err(failed("remove", &entry.path()))?;
@@ -79,8 +85,9 @@ impl Handback {
         Ok(())
     }
 
-    /// Repeats the unreplicated binds with absolute paths, because a relative path in the user's file may lead elsewhere
-    /// from the destination. [`remove_redundant_binds`] later drops those for which that is not so.
+    /// Adds the bind mounts that were not replicated to `overrides`, with absolute paths. The user's file may give them
+    /// as relative paths, such as `../certs`, which lead elsewhere once that file is in the destination.
+    /// [`remove_redundant_binds`] later drops the binds that the user's file still gets right.
     fn add_unreplicated_binds(
         &self,
         overrides: &mut Config,
@@ -110,7 +117,14 @@ impl Handback {
         }
     }
 
-    /// Writes `overrides` to an override file, and returns the `docker compose up` command that uses it.
+    /// Writes `overrides` to an override file, and returns the `docker compose up` command that uses it. There are
+    /// three cases:
+    ///
+    /// 1. Compose cannot read the user's files in the destination. The configuration that the cluster has run takes
+    ///    their place, as `compose.resolved.yaml`. The overrides go into `compose.replicated.yaml`.
+    /// 2. Compose can read them, but would load no further file by itself. The overrides go into
+    ///    `compose.replicated.yaml`. As in case 1, the command lists all files.
+    /// 3. Otherwise the overrides go into the file that Compose loads by itself, and the command lists no Compose file.
     fn write_compose_files(
         &self,
         project: &ProjectCopy,
@@ -118,7 +132,8 @@ impl Handback {
         mut overrides: Config,
     ) -> Result<String, GuardError> {
         let invocation = self.invocation_of_user(project);
-        // This is a path such as `compose.override.yaml`, which Compose loads by itself, if the user has no such file.
+        // The override file that Compose would load by itself, such as `compose.override.yaml`. It is `None` if the
+        // user has such a file already, has several files, or has one with an unusual name.
         let default_override_path =
             if let [only_file] = &invocation.files[..] { override_link(only_file) } else { None };
 

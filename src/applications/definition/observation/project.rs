@@ -1,15 +1,22 @@
-//! Inspects a Docker Compose project for `app add` and `app update`, in three steps:
+//! Inspects a Docker Compose project for `app add` (an *addition*) and `app update`, before the cluster runs it.
 //!
-//! 1. [`Inspection::find_containers`] reads the project, its containers and their writable layers, and completes the
-//!    user's `--replicate`. The later steps get that result as `settings.path_choices`.
-//! 2. [`Inspection::check_container_data`] refuses data outside the volumes, which a failover would lose.
+//! A failover takes along only the *places*, the volumes and directories that are kept on the replicated mount. So the
+//! user has to decide about data that a container writes elsewhere, into its writable layer. For uploads in
+//! `/app/uploads`, `--replicate /app/uploads` makes that path a volume, and `--local /app/uploads` leaves it behind.
+//!
+//! An [`Inspection`] collects all that is learnt about the application on this machine, in three steps:
+//!
+//! 1. [`Inspection::find_containers`] reads the project's `containers`, their processes (`pids`), and what they have
+//!    written outside their volumes (`layers`). It also completes `choices`, the paths to replicate, which the next
+//!    step gets as `settings.path_choices`.
+//! 2. [`Inspection::check_container_data`] refuses data in the layers about which the user has not decided.
 //! 3. [`Inspection::observe_project`] records ports and host names, and warns of containers that depend on the project.
 //!
-//! The findings go into `notes` for the user, and into `stored_facts` for all machines. For an update, those facts begin
-//! as the ones that were stored before.
+//! The findings go into `notes` for the user, and into `stored_facts`, which the cluster stores for all machines. For
+//! an update, those facts begin as the ones that were stored before.
 //!
-//! The `model` is the output of `docker compose config`. The `layout` lists the *places*, the volumes and directories
-//! that are kept on the replicated mount. The *guard* is the cluster's supervisor of the project on each machine.
+//! The `model` is the output of `docker compose config`, and the `layout` lists the places. The *guard* is the
+//! cluster's supervisor of the project on each machine.
 
 use super::Inspection;
 use super::layers::ContainerLayers;
@@ -31,8 +38,8 @@ impl Inspection {
         !self.pids.is_empty()
     }
 
-    /// Reads and checks the project, and finds its containers and what they have written. It completes the user's
-    /// `--replicate` in `choices`, and for an addition also `invocation`, the options of `docker compose`.
+    /// Reads and checks the project, and finds its containers and what they have written. It completes `choices`, and
+    /// for an addition also `invocation`, the options of `docker compose`.
     pub(super) async fn find_containers(
         &mut self,
         invocation: &mut Invocation,
@@ -56,6 +63,8 @@ impl Inspection {
         if self.is_addition || (self.is_running_here() && !choices.replicate.is_empty()) {
             self.layers = ContainerLayers::read(&self.containers)?;
         }
+        // A path of `--replicate` can mean a directory of the machine, or one inside containers. Move the second kind
+        // to `choices.in_containers`.
         self.layers.split_off_container_paths(&model, choices, &self.stored_facts.in_containers);
         Ok(())
     }
@@ -87,6 +96,7 @@ impl Inspection {
             return Ok(());
         }
         let report = self.layers.classify(&self.decided_container_paths, local);
+        // The paths that a failover will leave behind, as text for the user.
         self.local_in_containers = report.left_behind;
         self.notes.extend(report.notes);
         refuse_undecided("outside its volumes, the project", outermost(report.undecided))
@@ -109,7 +119,8 @@ impl Inspection {
     fn observe_services(&mut self, model: &Model, application: &str) {
         let is_running_here = self.is_running_here();
         let facts = &mut self.stored_facts;
-        // A port in the ephemeral range is taken for a random one, unless it is known already.
+        // A listening port in the ephemeral range may be a random one, which is not to be recorded. Such a port
+        // counts only if it was recorded before, or appears in the container's settings.
         let known_ports = facts.port_numbers();
         facts.ports.extend(self.containers.ports(&known_ports));
         facts.ports.retain(|service, _| model.config.services.contains_key(service));
