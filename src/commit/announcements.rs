@@ -6,14 +6,18 @@
 //!
 //! 1. While the Raft log commits the change, the writer's node sends the other nodes its *keys*, numbers that stand for
 //!    the names and files that will change ([`Announcer::send`]). The writer waits for their answers too.
-//! 2. Each of those nodes stores the keys ([`Announcer::receive`]). Its [`crate::Service`] answers only when the
-//!    kernel's cache of those names has expired, so that each later reader reaches the mount.
-//! 3. Before the mount answers a reader, it looks the reader's key up ([`AnnouncedChanges::awaited_change`]). If the key was
-//!    announced, the reader waits until its node *shows* the change, that is, until a new reader of the tree sees it
-//!    ([`AnnouncedChanges::until_shown`]).
+//! 2. Each of those nodes stores the keys ([`Announcer::receive`]). It answers only when the kernel's cache of those
+//!    names has expired, so that each later reader reaches the mount.
+//! 3. Before the mount answers a reader, it looks the reader's key up ([`AnnouncedChanges::awaited_change`]). If the
+//!    key was announced, the reader waits until its node *shows* the change, that is, until a new reader of the tree
+//!    sees it ([`AnnouncedChanges::until_shown`]).
 //!
-//! The node that runs an application logs the changes of its files as numbered *records*, in *batches*, which is
-//! cheaper than a transaction of the tree. Those are announced in the same way.
+//! [`Announcer`] sends and stores announcements, and knows nothing of the tree. [`AnnouncedChanges`] is a handle that
+//! borrows it, and adds the knowledge of which changes this node shows.
+//!
+//! A [`TreeChange`] has one of two forms. The first is a transaction of the tree. The second is cheaper, and is used by
+//! the node that runs an application: that node numbers the changes of the application's files (its *records*), and
+//! puts them into the log in *batches*. Readers see a record as soon as their node has it, on top of the tree.
 //!
 //! Nothing but the freshness of reads depends on this, so all waits are short, and errors are ignored.
 
@@ -156,6 +160,7 @@ impl Announcer {
 pub struct AnnouncedChanges<'a> {
     /// This node's databases, among them the tree. Its `shared()` has the Raft `group` and the runtime.
     catalog: &'a Arc<Catalog>,
+    /// The node's one [`Announcer`], which stores the announcements that it has received.
     announcements: &'a Arc<Announcer>,
 }
 
@@ -220,8 +225,9 @@ fn txid_of(shared: &Shared, change: &TreeChange) -> Option<u64> {
     match change {
         TreeChange::Transaction(txid) => Some(*txid),
         TreeChange::Records { node, directory, number } => {
-            // `tree_txid` is the tree's last transaction before the records in the log. Readers lay the received records over
-            // the tree, and so see them as soon as the tree has reached that transaction.
+            // A record builds on all transactions of the tree that precede it in the log, and `tree_txid` is the last
+            // of those. For example, if the log has transaction 7 and then the record, a reader sees the change once
+            // this node has received the record, and its tree has reached transaction 7.
             let last = shared.committed_batches.lock().last_record(*node, directory)?;
             (last.number >= *number).then_some(last.tree_txid)
         }

@@ -162,8 +162,7 @@ impl Catalog {
         if let Some(database) = names.get(name) {
             return Ok(Arc::clone(database));
         }
-        // `off_worker` is tokio's `block_in_place`, for work that may wait for the disk. A slot is the directory of one
-        // database in the store.
+        // `off_worker` is tokio's `block_in_place`, for work that may wait for the disk.
         let files = off_worker(|| self.store.create_empty(name))?;
         let database = self.new_database(files, name.clone(), None, 0);
         if self.serving.load(Ordering::Acquire) {

@@ -12,7 +12,8 @@
 //! 4. Tell LiteFS to hand the lease over, and wait until the target holds it.
 //! 5. Release the HALT locks. One that expires blocks the replicas, so each is released, whatever happened.
 //!
-//! `candidacy.rs` decides which nodes may be primary.
+//! [`Litefs`] is the supervisor of this node's LiteFS process. Its `client` calls that process's HTTP API, its `mesh`
+//! reaches the other nodes, and its `switchover` mutex allows one switchover at a time.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,7 +8,8 @@
 //! - No quorum answers for too long. [`PendingFrames::mark_overdue`] then protects it against a power loss.
 //! - It is refused, and [`PendingFrames::undo`] restores the committed pages. With write-behind, its COMMITs have
 //!   returned, so [`PendingFrames::set_aside`] first saves a copy for the operator. A group's writers and readers are
-//!   still waiting, so its frames are remembered for them, as the *withdrawn group*.
+//!   still waiting, so its range of frames is remembered, as the *withdrawn group*. A reader of one of those frames
+//!   gets the committed page in its place, from [`PendingFrames::page_before`].
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -61,7 +62,7 @@ impl<'a> PendingFrames<'a> {
     }
 
     /// Makes a tail that is overdue, because no quorum answers, survive a power loss. It syncs the files and creates a
-    /// marker, by which the next start knows to copy the database to `aside` before it discards the WAL.
+    /// marker file. The marker tells the next start to save a copy of the database before it discards the WAL.
     pub fn mark_overdue(&self) -> Result<(), StoreError> {
         let files = self.handles.files()?;
         let path = self.overdue_path();
@@ -92,9 +93,9 @@ impl<'a> PendingFrames<'a> {
         Ok(is_visible.then_some(VisibleTail { live, base_frame: tail.base_frame }))
     }
 
-    /// Copies the database with its tail to `aside`, so that undoing the tail destroys no data, and returns the
-    /// directory of the copy. Returns `None` if the wal-index has no frame of the tail, because then none of its COMMITs
-    /// has returned. The caller holds the WAL write lock.
+    /// Copies the database with its tail to the directory `aside`, so that undoing the tail destroys no data, and
+    /// returns the directory of the copy. Returns `None` if the wal-index has no frame of the tail, because then none
+    /// of its COMMITs has returned. The caller holds the WAL write lock.
     pub fn set_aside(&self, now: SystemTime) -> Result<Option<PathBuf>, StoreError> {
         let directory = self.handles.location().directory();
         match self.visible_tail()? {

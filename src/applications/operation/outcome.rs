@@ -1,8 +1,11 @@
 //! Waits for the end of an [`Operation`] whose new release is starting, and returns the [`StartOutcome`].
 //!
-//! An operation, such as an update of an application, is a state machine in the Raft log. This process is its *worker*,
-//! which sends the steps. It holds a lease on the operation, and the cluster ends the operation if that runs out. The
-//! cluster checks the release's health, while the worker polls the phase and does its part:
+//! An operation, such as an update of an application, is a state machine in the Raft log. It makes a *release*, a new
+//! version of the application's code, options or data. This process is its *worker*, which sends the steps. It holds a
+//! lease on the operation, and the cluster ends the operation if that runs out. [`Operation`] is the worker's handle:
+//! `release` is the number of the new release, `act` sends a step, and `context.observer` prints for the user.
+//!
+//! The cluster checks the release's health, while [`Operation::poll_until_ended`] does the worker's part of each phase:
 //!
 //! | Phase | Meaning | The worker |
 //! |---|---|---|
@@ -10,6 +13,9 @@
 //! | `Rolling` | The release starts on one machine after the other. | does the same |
 //! | `Verifying` | The release has passed the cluster's health check. | sends `Fail`, or else `Confirm` |
 //! | `Reverting` | The release has failed, and is *taken back*: the earlier one returns. | [puts back the saved data](super::reverting) |
+//!
+//! [`Operation::outcome_of`] then reads the result from the application's *history*, its list of releases. If the
+//! release was taken back, it also waits until the earlier one has started ([`Operation::await_settled`]).
 
 use std::time::{Duration, Instant};
 
@@ -82,7 +88,8 @@ impl Operation<'_> {
                 format!("the cluster goes on by itself, and litefs-py app history {name} shows how")
             };
             let mut history = self.context.history().map_err(|it| it.with_advice(advice()))?;
-            // Once the operation has left the history, its release has the outcome.
+            // `history.operation` is the operation under way. If that is no longer this one, this one has ended, and
+            // the entry of its release has the outcome.
             let Some(status) = history.operation.take().filter(|it| it.release == self.release)
             else {
                 return Ok(history.release_by_number(self.release).cloned());

@@ -1,11 +1,14 @@
 //! Drafts the new definition for `app update`, from the present one, the command line and this machine.
 //!
 //! A *definition* is the stored description from which all machines run an application. Its *workload* is what runs: a
-//! Compose project, systemd units or a command. Its *settings* are its options, resolved for this machine.
+//! Compose project, systemd units or a command. Its *options* are as the user has typed them, and its *settings* are
+//! those options resolved for this machine. A name that begins with `present` means the state before the update.
 //!
-//! [`apply_arguments`] changes the options. [`inspect`] then pulls and builds a project's images, and finds the
-//! application's directories and ports. Its result is an [`Adoption`], the same kind of plan as `app add` makes. What it
-//! cannot find out again, it takes from the present definition.
+//! 1. [`apply_arguments`] merges the command line into the present options.
+//! 2. [`inspect`] checks the new settings, and carries over what it cannot find out again: a service's units and
+//!    directories, or a project's arguments for `docker compose` ([`inherit_compose_options`]).
+//! 3. It then pulls and builds a project's images, and finds the application's directories and ports. The result is an
+//!    [`Adoption`], the same kind of plan as `app add` makes.
 
 use std::path::PathBuf;
 
@@ -34,7 +37,7 @@ pub fn apply_arguments(
         command.clone_from(&args.common.command);
     }
     // `make_absolute` has to know whether this is a Compose project, because a value may then name a volume and not a
-    // path. So the new options get the kept Compose files first.
+    // path. It can tell only from the Compose files in the options. So the kept ones are added to `new_options` first.
     let mut new_options = args.common.given.clone();
     new_options.compose.extend(kept.compose.clone());
     new_options.make_absolute(&context.config.mount.path);
@@ -116,8 +119,9 @@ fn inherit_compose_options(
     let inherited = present_project.invocation.clone().unwrap_or_default();
     let names_compose_files = args.common.has_workload();
     if !names_compose_files {
-        // The update reads the user's editable files in `present_project.directory()`. A machine that lacks them gets
-        // them from its installed copy, `installation.project_directory()`, provided that the installation is complete.
+        // The project exists twice on a machine. The user edits the files in `present_project.directory()`, and the
+        // update reads those. The cluster installs its own copy in `installation.project_directory()`. If this machine
+        // lacks the editable files, they are made from that copy. The installation has an approval once it is complete.
         let installation = context.installation();
         if installation.approval().is_some() {
             installation.create_editable_project()?;

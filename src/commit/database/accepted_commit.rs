@@ -1,20 +1,24 @@
 //! Completes a COMMIT whose transaction the Raft log has accepted.
 //!
-//! The daemon has *withheld* the COMMIT's last file operation so far, and the program waits for the reply to it.
+//! A program's last file operation of a COMMIT is the write of the WAL's commit frame, or the end of the rollback
+//! journal. The daemon has *withheld* that operation so far: it has neither performed nor answered it.
+//! [`Database::on_accepted`] does both:
 //!
 //! | Step | In WAL mode | With a rollback journal |
 //! |---|---|---|
-//! | 1 | Write the commit frame. | Copy the changed pages from the *overlay*, where they have waited, into the file. |
-//! | 2 | Advance the store's position and checksums. | The same, and then end the journal. |
+//! | 1 | Write the commit frame. | Copy the changed pages into the file from the *overlay*, a layer above it. |
+//! | 2 | Record the new position and page checksums. | The same, and then end the journal. |
 //! | 3 | Reply. | Reply. |
 //!
-//! The new position and checksums were computed when the transaction was encoded, and are its [`Preview`].
+//! The *position* is the transaction number and checksum. The new values were computed in advance, as a [`Preview`].
 //!
 //! An accepted transaction cannot be taken back. So if the files cannot be written, the process exits, and the next start
 //! recovers from the log.
 //!
-//! The *gate* is the state machine with the database's locks, and with the queue of committed entries that wait to be
-//! applied. Replies go into `deferred`, which sends them when the database's mutex is released.
+//! [`Database`] is one database on this node. Its `store` has the files with their position, and its `storage` reads
+//! and writes them as programs see them. [`State`] is the content of its mutex: the writer's open `transaction`, and
+//! the `gate`, a state machine with the locks and with the queue of log entries that wait to be applied. Replies go
+//! into `deferred`, which sends them when the mutex is released.
 
 use std::sync::Arc;
 
@@ -34,7 +38,7 @@ use litefs_py_store::{Preview, off_worker};
 
 impl Database {
     /// Performs and answers the withheld operation, because the log has accepted the transaction as `entry`.
-    /// `incarnation` identifies this life of the database's name, which begins with its first commit.
+    /// `incarnation` tells this database from earlier ones of the same name that were deleted.
     pub(super) fn on_accepted(
         self: &Arc<Self>,
         state: &mut State,
@@ -45,8 +49,9 @@ impl Database {
         let withheld = state.commit_stage_mut().and_then(CommitStage::take_proposed);
         let Some((withheld, preview)) = withheld else { return };
         count(&self.shared.counters.committed);
-        // Earlier entries must not be applied over this commit. Normally none is queued. But if the verdict came in a
-        // snapshot, which skips deletions, there can be some of a deleted database that had the same name.
+        // Earlier entries must not be applied over this commit. Normally none is queued. But this node may have learnt
+        // of the acceptance from a Raft snapshot, which skips deletions. The queue can then still have entries of a
+        // deleted database of the same name.
         state.gate.forget_queued(entry.index);
         match withheld {
             Withheld::WalWrite { offset, data, transaction, reply } => {
@@ -89,7 +94,8 @@ impl Database {
         if let Err(error) = recorded {
             self.storage.error_log().exit_to_recover("recording a commit", &error);
         }
-        // Set a read mark of the wal-index in advance, which saves the writer's next transaction two lock requests.
+        // A writer that keeps its write lock between transactions sends no unlock, at which a read mark of the
+        // wal-index is normally moved. Moving the mark here saves its next transaction two lock requests.
         self.preset_read_mark_if_lock_is_cached(state, transaction.tip);
     }
 
@@ -101,9 +107,10 @@ impl Database {
         preview: &Preview,
         entry: EntryId,
     ) {
+        // If the transaction sets the journal mode for this node, store that mode.
         journal_mode::save_mode_set_by_transaction(&self.storage, state);
         let written = self.store.overlay().commit(preview, entry);
-        // If the commit has switched to WAL mode, the WAL stays hidden (suspended) until the writer unlocks.
+        // If the commit has switched to WAL mode, the WAL stays hidden from the writer (suspended) until it unlocks.
         if let Err(error) =
             written.and_then(|()| state.suspend_or_resume_wal_after_commit(&self.storage))
         {
@@ -122,8 +129,9 @@ impl Database {
         deferred: &mut Deferred,
     ) {
         if state.transaction.as_ref().is_some_and(OpenTransaction::may_have_adjusted_first_page) {
-            // The daemon may have changed the header's journal mode or change counter for the other nodes, while the kernel
-            // caches page 1 as the program wrote it. Invalidating the first byte drops the page.
+            // The daemon may have changed the journal mode or the change counter in page 1, for the sake of the other
+            // nodes. The kernel still caches that page as the program wrote it. So the cached page is dropped before
+            // the reply, by invalidating its first byte.
             deferred.task(self, move |database| {
                 database.storage.kernel_cache().invalidate(0, 1);
                 reply.send(Ok(()));

@@ -15,8 +15,10 @@
 //! Everything that can fail, such as reserving space and reading the pages, happens before the proposal, because a
 //! committed transaction cannot be taken back.
 //!
-//! The methods run under the database's mutex. They leave replies and slow work in `deferred`, which runs when the mutex
-//! is released. They report each event to the *gate*, the state machine with the database's locks.
+//! [`Database`] is one database on this node, and [`State`] is the content of its mutex. `state.transaction` is the
+//! writer's open transaction, with its stage. `state.gate` is the state machine with the database's locks, which is
+//! told of each event and knows whether there is a tail. The methods that take `state` leave replies and slow work in
+//! `deferred`, which runs when the mutex is released.
 
 use std::sync::Arc;
 
@@ -43,7 +45,8 @@ impl Database {
         let Some(transaction) = &mut state.transaction else {
             return deferred.fail_withheld(withheld, Errno(libc::EIO));
         };
-        // The other nodes need a header that keeps its WAL mode and has a new change counter, which SQLite may not write.
+        // The other nodes need a header in page 1 that keeps its WAL mode and has a new change counter. SQLite does not
+        // always write such a header, so the daemon adjusts it.
         if let Withheld::Journal { changes, .. } = &mut withheld
             && let Err(error) = transaction.prepare_first_page(&self.store, changes)
         {
@@ -52,7 +55,7 @@ impl Database {
         }
         self.step_gate(state, gate::Event::CommitPoint, deferred);
         // After a restart of the daemon, the kernel sends the withheld operation again. If the previous daemon has
-        // proposed the transaction, it must not be proposed twice.
+        // already proposed the transaction, the stage is *inherited*, and this daemon must not propose it again.
         if state.inherited_stage_mut().is_some() {
             return self.on_resent_operation(state, withheld, deferred);
         }
@@ -146,7 +149,8 @@ impl Database {
         built: Result<Option<BuiltTransaction>, Errno>,
         deferred: &mut Deferred,
     ) {
-        // The writer may have had an `flock` on an ordinary file, and lost it while this node was cut off.
+        // The writer may have had an `flock` on an ordinary file, and lost it while this node was cut off. It must not
+        // commit then, because the lock's next holder may be doing the same work.
         let has_lost_file_lock = self.lost_file_lock_check(state);
         match built {
             Err(errno) => self.abort_commit(state, withheld, errno, deferred),

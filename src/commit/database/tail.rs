@@ -5,10 +5,15 @@
 //! [group commit](super::group_commits), where several commits share one log entry. This file has their common steps:
 //!
 //! 1. [`Database::may_join_tail`] and [`Database::add_to_tail`] make a commit pending.
-//! 2. [`Database::accept_tail`] records the commits as committed, or [`Database::undo_tail`] restores the committed pages.
+//! 2. If the log accepts the commits, [`Database::accept_tail`] records them as committed.
+//! 3. If it refuses them, [`Database::undo_tail`] appends frames that restore the committed pages.
 //!
-//! Each step is reported to the *gate*, the state machine with the database's locks. Its replies to programs go into
-//! `deferred`, which sends them when the database's mutex is released.
+//! [`Database::suspend_pending`] stops new commits from becoming pending for a while.
+//!
+//! [`Database`] is one database on this node. Its `store` has the files, and `store.history()` records which frames are
+//! committed and which are pending. A *tip* is an end of the WAL: a frame number with the WAL's salts. [`State`] is the
+//! content of the database's mutex. It has the `gate`, the state machine with the locks, which is told of each step.
+//! The gate's replies to programs go into `deferred`, which sends them when the mutex is released.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -30,23 +35,26 @@ use litefs_py_store::Preview;
 impl Database {
     /// Whether the writer's transaction may be added to the WAL's tail.
     pub(super) fn may_join_tail(&self, state: &State, transaction: &WalTransaction) -> bool {
-        // A reader whose snapshot includes an undone group commit gets the committed pages in place of its frames. The
-        // store can do that for only one group, so no new tail begins until the WAL is restarted, with new salts.
+        // After a group commit was undone, readers may still have its frames in their snapshots. They get the committed
+        // pages in place of those frames. The store can do that for only one group. So no new tail begins until the WAL
+        // is restarted, which gives it new salts.
         let undone_group = self.store.history().withdrawn_group();
         let has_undone_group_in_this_wal =
             undone_group.is_some_and(|group| group.salts == transaction.tip.salts);
-        // `latest` has the last frame of each changed page.
+        // `latest_frames` has the last frame of each changed page.
         !transaction.latest_frames.is_empty()
             && state.gate.may_become_pending()
             && !has_undone_group_in_this_wal
             // A fenced writer is left over from an earlier run of its application.
             && !self.is_writer_fenced.load(Ordering::SeqCst)
-            // A process whose lock on an ordinary file has expired must not commit: another node may be doing its work.
+            // `hold` describes the writer. If its lock on an ordinary file has expired, it must not commit, because
+            // another node may be doing its work.
             && !state.gate.hold.is_some_and(|hold| locking::has_lost_file_lock(&self.storage, hold.pid))
     }
 
     /// Performs the write that completes a transaction, which is pending from then on. Returns the number of bytes
-    /// written. `epoch` labels the tail: it is the application's run under write-behind, and a constant for a group.
+    /// written. `epoch` labels the tail. Under write-behind it is the number of the application's present run, and for
+    /// a group commit it is a constant.
     pub(super) fn add_to_tail(
         self: &Arc<Self>,
         state: &mut State,
@@ -71,7 +79,7 @@ impl Database {
         }
         self.store.history().add_pending(epoch, first_frame, tip);
         self.step_gate(state, Event::CommitPending { last_frame }, deferred);
-        // This saves the writer's next transaction two lock requests.
+        // If the writer keeps its write lock between transactions, this saves its next one two lock requests.
         self.preset_read_mark_if_lock_is_cached(state, tip);
         Ok(data.len() as u32)
     }
@@ -109,8 +117,8 @@ impl Database {
 
     /// Undoes a refused tail with further frames that restore the committed pages. The gate has locked out all writers.
     pub(super) fn undo_tail(self: &Arc<Self>) {
-        // With write-behind, the application was told that the commits had succeeded, so the operator gets a copy of the
-        // database with them. The COMMITs of a group have not returned.
+        // With write-behind, the application was told that the commits had succeeded. So a copy of the database with
+        // them is saved for the operator. A group commit needs no copy, because its COMMITs have not returned.
         if !self.has_group_commit() {
             self.set_tail_aside();
         }
@@ -121,7 +129,8 @@ impl Database {
             }
             self.storage.error_log().exit_to_recover("undoing refused commits", &error);
         }
-        // That file would make the next start save such a copy.
+        // The marker is a file which says that the WAL has a tail that was synced to disk. If it stayed, the next start
+        // would save another copy.
         self.remove_sync_marker();
         self.with_state(|state, deferred| {
             self.end_group(state);

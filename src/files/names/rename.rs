@@ -12,8 +12,11 @@
 //! | a database                     | it is converted                      | it is converted           |
 //! | a `-wal`, `-shm` or `-journal` | its database is converted            | its database is converted |
 //!
-//! To *convert* a database is to turn it into an ordinary file. That fails while a program has it open. Only the
-//! calling process may have a database open, and only one that it moves.
+//! To *convert* a database is to turn it into an ordinary file. That fails while a program has it open. The exception
+//! is the calling process, which may have a database open if the rename moves that database.
+//!
+//! [`Names`] answers the calls on the names in directories. Its `publisher` publishes drafts, its `to_file` converts
+//! databases, and `context.recorder` runs a change of the tree and replicates it.
 
 use std::sync::Arc;
 
@@ -62,9 +65,9 @@ impl Names {
             .change(ChangeScope::new(&[from_parent, to_parent], ChangeKind::Small), rename)
             .await?;
         if leaves_private_directory {
-            // The kernel caches names in such a directory for longer, and moves its cache along with the name. Other
-            // nodes can change that name from now on, so this node holds back later changes of the tree until that
-            // cache has expired.
+            // The kernel caches the names in a private directory for longer, because no other node can change them.
+            // A renamed name keeps that long cache time, although other nodes can change it from now on. So this node
+            // holds back later changes of the tree until the cached name has expired.
             self.context.tree.databases.cluster().delay_file_changes_until_cache_expires();
         }
         if let Some(file) = replaced_file {
@@ -73,7 +76,8 @@ impl Names {
         Ok(())
     }
 
-    /// Whether a name moves from a directory that only this node may write into one that other nodes can change.
+    /// Whether a name moves from a *private* directory, which only this node may write, into one that other nodes can
+    /// change.
     fn leaves_private_directory(&self, from: FileId, to: FileId, how: RenameMode) -> bool {
         let is_from_private = self.context.tree.is_sole_writer(from);
         let is_to_private = self.context.tree.is_sole_writer(to);
@@ -93,8 +97,8 @@ impl Names {
         (thread, process): (u32, u32),
     ) -> Result<()> {
         let mut databases = Vec::new();
-        // If the caller moves a file beside a database, the conversion has to make an ordinary file with that suffix, or
-        // the rename would not find it.
+        // The caller may move a database's *companion*: its `-wal`, `-shm` or `-journal`. The conversion then has to
+        // leave an ordinary file with that suffix, or the rename would not find it.
         let mut suffixes_to_keep: &[&str] = &[];
         // What has the name `from` always moves. What has the name `to` moves in an exchange, and is otherwise
         // replaced.
@@ -127,7 +131,7 @@ impl Names {
                 }
                 Found::Companion(database, suffix) => {
                     if is_moved {
-                        // A database in WAL mode has both of the other two, and the caller may move each.
+                        // A database in WAL mode has both a `-wal` and a `-shm`, and the caller may move each.
                         suffixes_to_keep =
                             if suffix == "-journal" { &["-journal"] } else { &["-wal", "-shm"] };
                     }
@@ -150,7 +154,7 @@ fn rename_in(
     to: &Name,
     how: RenameMode,
 ) -> Result<Option<FileId>> {
-    // Each error number is for a directory that has databases below it.
+    // `find_removable` fails with the given error number if the name is a directory with databases below it.
     let source = find_removable(tree, tables, from.parent, &from.name, libc::EBUSY)?
         .ok_or(Errno(libc::ENOENT))?;
     let target = find_removable(tree, tables, to.parent, &to.name, libc::ENOTEMPTY)?;

@@ -9,7 +9,8 @@
 //! it. The content that it wrote is then saved in `lost+found`. The fields marked "for lost records" serve only that.
 //!
 //! A file's content is a list of *pieces* of 64 KiB. A *stamp* is a number that a request stores in the entry that it
-//! changes, if nothing else would show a retry that the change is made already. The retry itself compares it.
+//! changes. A retry of the request finds its stamp there, and so knows that the change is made already. The retry
+//! has to make that comparison itself, before it performs an action.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

@@ -3,9 +3,17 @@
 //! Many programs and nodes may start to use a new database at once. It still has a rollback journal, and the first
 //! statement of most programs is `PRAGMA journal_mode = wal`. SQLite runs that in a read transaction which becomes a
 //! write transaction (`sqlite3BtreeSetVersion`, btree.c). If RESERVED is refused, the statement fails at once, whatever
-//! the busy timeout is. If SHARED is refused, SQLite retries until the timeout. So a reader of a new database first
-//! waits for everything that a writer needs: no other users, the leader's permission to write, and the transactions of
-//! other nodes.
+//! the busy timeout is. If SHARED is refused, SQLite retries until the timeout. So a reader of a new database waits
+//! before it gets SHARED, until it has everything that a writer needs.
+//!
+//! [`Gate`] is the state machine that decides the lock requests for one database on this node. A [`Step`] is the
+//! context of one event: it has the node's `conditions`, and collects the answers. A writer needs the *cluster lock*,
+//! the Raft leader's permission for one node to write the database. The leader *recalls* it when another node wants it.
+//!
+//! 1. [`begins_to_read_new_database`] recognises the reader's first lock request.
+//! 2. [`Gate::handle_new_database_reader`] queues the request. [`NewReaders`] limits how long one program is delayed.
+//! 3. The gate waits for the cluster lock and for the transactions of other nodes. It asks [`leaves_time_to_write`]
+//!    whether the lock will stay for long enough, and then calls [`Gate::admit_new_database_reader`].
 
 use std::time::Duration;
 
@@ -22,7 +30,7 @@ use litefs_py_base::ports::{LockFile, LockKind};
 /// The longest that a program is kept from reading. Then it is let in, as on any file.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// After that, the program is not delayed again for this long.
+/// After [`WAIT_MAX`] has run out, the same program is not delayed again for this long.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// The programs that wait to read a new database, each with the time at which it began, counted from the node's start.
@@ -60,16 +68,18 @@ impl Gate {
             || !conditions.reaches_quorum;
         // `may_wait` starts the clock for this reader, and limits how long it is kept from reading.
         if cannot_write || !self.new_readers.may_wait(request.owner, conditions.now) {
+            // Waiting is useless, or has lasted too long. So this is handled like any other request for a lock.
             self.try_or_wait(id, request, step);
         } else if self.locks.others_use_database(request.owner) || self.has_writer() {
+            // The database is in use on this node. Queue the request, as if the daemon held a conflicting lock.
             self.wait_for_daemon(id, request, step);
         } else {
             self.wait_for_cluster_lock(id, request, step);
         }
     }
 
-    /// Lets the reader of a new database in. The cluster lock cannot be recalled for a moment, so that the reader can
-    /// become a writer.
+    /// Lets the reader of a new database in. A recall of the cluster lock is put off for [`RESERVATION`], so that the
+    /// reader can become a writer.
     pub(super) fn admit_new_database_reader(
         &mut self,
         id: RequestId,
@@ -77,8 +87,9 @@ impl Gate {
         step: &mut Step<'_>,
     ) {
         self.new_readers.let_in(request.owner);
-        // The node that wrote last should have switched the database to WAL mode, but has evidently not done so. So this
-        // node does it once the database is unused. An empty database has nothing to switch.
+        // A database that is not empty is in `Mode::New`: it has a rollback journal until a daemon switches it to WAL
+        // mode. The node that wrote last should have done that, and has not. So this node does it once the database is
+        // unused.
         if step.conditions.mode != Mode::Empty {
             self.must_switch_to_wal = true;
         }
@@ -92,7 +103,8 @@ impl Gate {
 }
 
 /// Whether this is the first lock of a reader of a new database. SQLite takes PENDING for a moment before SHARED
-/// (`unixLock`, `os_unix.c`). Until then it holds nothing that keeps the database from catching up.
+/// (`unixLock`, `os_unix.c`). Until then the reader holds no lock that keeps the daemon from applying the transactions
+/// of other nodes.
 pub(super) fn begins_to_read_new_database(request: LockRequest, mode: Mode) -> bool {
     request.file == LockFile::Database
         && request.kind == LockKind::Shared

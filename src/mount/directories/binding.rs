@@ -1,12 +1,17 @@
 //! Keeps a file's inode and open handles valid when the file turns into a database.
 //!
-//! Ordinary files are *entries* of the *tree*, the replicated store of directories and files. A program keeps the version
-//! that it has opened when another node replaces the file, so each open version (a [`FileInstance`]) has its own inode. A
-//! database is stored outside the tree, and has an inode number made from its *slot* in the table of databases. The
-//! entry at its path stays in the tree, hidden *beneath* the database.
+//! Ordinary files are *entries* of the *tree*, the replicated store of directories and files. When SQLite begins to use
+//! such a file, the file becomes a database, which is stored outside the tree. Its entry stays in the tree, hidden
+//! *beneath* the database. The two have different inode numbers:
 //!
-//! The kernel knows nothing of a conversion, and keeps sending the inode that it has. For a database, that one is its
-//! `main_inode`. Two tables redirect it: `bindings`, which this file fills, and `aliases` ([`super::to_file`]).
+//! - A file has one for each open version (a [`FileInstance`]), because a program keeps the version that it has opened
+//!   when another node replaces the file.
+//! - A database has one that is made from its *slot*, its place in the mount's table of databases (`shared.inodes`).
+//!
+//! The kernel knows nothing of a conversion, and keeps sending the number that it has. The number by which it knows a
+//! database is that database's `main_inode`, which [`Call::ensure_main_inode`] chooses. Two tables translate numbers:
+//! `bindings` leads from a file to a database, and `aliases` from a database to a file. This file fills `bindings`, and
+//! [`super::to_file`] fills `aliases`.
 //!
 //! | What has happened | The kernel sends | [`TreeContext::resolve`] returns |
 //! |---|---|---|
@@ -15,7 +20,7 @@
 //! | That has become the same file again | F | F, because the binding is removed |
 //! | A database that the kernel knows as D has become the file F | D | F, because D is an *alias* of F |
 //!
-//! [`TreeContext`] is the state of the whole mount, and a [`Call`] is one request.
+//! [`TreeContext`] is the state of the whole mount, and a [`Call`] is one request of the kernel with that `context`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,21 +49,23 @@ impl TreeContext {
         }
     }
 
-    /// Handles the tree's share of FORGET. Returns the inode that the caller has to pass on to the table of databases,
-    /// which counts the kernel's references to each database.
+    /// Handles FORGET as far as it concerns the tree. Returns the inode that the caller has to pass on to the table of
+    /// databases, which counts the kernel's references to each database.
     pub fn forget_and_resolve(&self, inode: INodeNo) -> INodeNo {
         if let Some(instance) = instance_of(inode) {
             self.tree.open_files.forget(instance);
         }
-        // The references to an alias were counted for its old database, whatever it resolves to by now.
+        // The kernel's references to an alias were counted for the database that had this number. So an alias is
+        // returned as it is, and not resolved to its file.
         let was_alias = self.aliases.write().remove(&inode).is_some();
         if was_alias { inode } else { self.resolve(inode) }
     }
 }
 
 impl Call<'_> {
-    /// Chooses the `main_inode` of a database, unless that is done already. There must be only one, since each inode has
-    /// its own page cache. It is that of the file beneath the database, and without a file the database's own.
+    /// Chooses the `main_inode` of a database, unless that is done already. There must be only one, since each inode
+    /// has its own page cache. If a file lies beneath the database, the choice is that file's inode, and otherwise the
+    /// database's own. `preferred` is the version of the file through which the request has come, if any.
     pub async fn ensure_main_inode(
         &self,
         name: &DatabaseName,

@@ -1,13 +1,17 @@
 //! Answers CREATE, which is `open` with `O_CREAT` of a name that the kernel's lookup did not find, and `O_TMPFILE`.
 //!
-//! Ordinary files are the *entries* of the *tree*, a replicated store (`self.tree`). [`Call::create`] has three cases:
+//! A [`Call`] is one request of the kernel (`self.request`), with the state of the mount. Ordinary files are the
+//! *entries* of the *tree*, a replicated store (`self.tree`), and an *instance* is one open version of such a file.
+//! SQLite databases are stored outside the tree, and have handlers of their own. [`Call::create`] has four cases:
 //!
 //! 1. The name is that of a *companion* (such as `-journal`) of an open database. The handlers for databases create it.
-//! 2. The directory belongs to an application that runs on this node. The file is created without a commit, and its name
-//!    is replicated later, with its content.
-//! 3. Otherwise the name is committed first. Another node may have created it since the lookup, and the program then has
-//!    to get that file. For that, [`Call::retry_open`] makes the kernel repeat the whole `open`. The kernel does so only
-//!    once, so on the last [`Attempt`] the existing file is opened here.
+//! 2. The name is that of a database's super-journal, which is refused.
+//! 3. The file is opened for writing, in the directory of an application that runs on this node. It is created without
+//!    a commit to the Raft log, and its name is replicated later, with its content.
+//! 4. Otherwise [`Call::create_and_commit`] commits the name first. Another node may have created it since the lookup,
+//!    and the program then has to get that file. For that, [`Call::retry_open`] fails with ESTALE, which makes the
+//!    kernel repeat the whole `open`. The kernel does so only once, so on the last [`Attempt`] the existing file is
+//!    opened here.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -74,7 +78,8 @@ impl Call<'_> {
         flags: OpenFlags,
         mode: u32,
     ) -> Result<Answer> {
-        // All threads outside the daemon's PID namespace have the id 0, so any call of theirs may be the retry.
+        // `retry_open` marks the thread, so that its retry is recognised. But all threads outside the daemon's PID
+        // namespace have the id 0, so any call of theirs may be the retry.
         let is_retry = self.take_retry_mark() || self.request.thread == 0;
         let attempt = if is_retry { Attempt::Last } else { Attempt::First };
 
@@ -88,7 +93,8 @@ impl Call<'_> {
             return Err(FileError::refused(libc::EPERM, BadName::SuperJournal.to_string()));
         }
 
-        // `create_uncommitted` returns `None` where it is not possible, and has then used neither `new` nor `handle`.
+        // Case 3. Where that does not apply, `create_uncommitted` returns `None`, and has used neither `new` nor
+        // `handle`. `opener` describes the calling process.
         let no_link_target = OsStr::new("");
         let new = self.new_entry(directory, name, mode, no_link_target)?;
         let handle = self.new_handle();
@@ -111,8 +117,9 @@ impl Call<'_> {
         self.create_and_commit(directory, name, flags, mode, opener, attempt).await
     }
 
-    /// Prepares a CREATE if `name` is that of a companion. A closed database first becomes an ordinary file. The companion
-    /// of an open database is SQLite's, and the returned answer lets the handlers for databases create it.
+    /// Handles case 1. Returns `None` if the caller has to create an ordinary file: either `name` is no companion, or
+    /// its database was closed, and has been turned into an ordinary file here. The companion of an open database
+    /// belongs to SQLite, and the returned answer passes the request to the handlers for databases.
     async fn prepare_companion(&self, directory: FileId, name: &OsStr) -> Result<Option<Answer>> {
         let Found::Companion(database_name, suffix) =
             self.tree.names.find(directory, name.as_bytes())?

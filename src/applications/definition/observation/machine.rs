@@ -5,8 +5,14 @@
 //! machine (`--local`). The *guard*, which supervises the application, later *confines* it, so that it cannot write
 //! data anywhere else.
 //!
-//! The inputs are the user's `settings`, the running `processes`, and the `payload`, which is the application with its
-//! replicated paths. `payload.units()` is `Some` for a service, and `None` for a command.
+//! An [`Inspection`] is all that has been learnt about the application on this machine. This file reads its `processes`
+//! (those of a service, with the files that they write), `is_addition` (true for `app add`), and `replicated_by_user`
+//! (the arguments of `--replicate`). The other inputs are the user's `settings`, and the `payload`, which is the
+//! application with its replicated paths. `payload.units()` is `Some` for a service, and `None` for a command.
+//!
+//! Undecided paths have two sources. [`Inspection::paths_refused_by`] finds those that the application writes now, and
+//! [`Inspection::search_machine`] those that only seem to belong to it. Apart from that, [`owner_of_data`] chooses the
+//! user as whom a new command runs.
 
 use super::Inspection;
 use super::service::collect_path_evidence;

@@ -3,9 +3,9 @@
 //! They apply while a new release has not passed its first health check, so that it cannot fetch work, and a failed
 //! update can be rolled back without a loss.
 //!
-//! They drop the peer's *answer* (the SYN-ACK of TCP, or any UDP packet) and not the request, because `sendto(2)` would
-//! fail for a dropped request. The other chains pick the answers that go to the application, and let all others pass. The
-//! last chain accepts those that also come from the application, and drops and counts the rest:
+//! The chains drop the peer's *answer* (the SYN-ACK of TCP, or any UDP packet) and not the request, because `sendto(2)`
+//! would fail for a dropped request. Four chains pick the answers that go to the application, and let all others pass.
+//! The fifth, `answers`, accepts those that also come from the application, and drops and counts the rest:
 //!
 //! ```text
 //! answers_input   (to the application's programs) ---------------------+
@@ -13,9 +13,18 @@
 //! answers_forward (from elsewhere) ------+--> answers_to_containers ---+
 //! ```
 //!
-//! The *admitted* programs are those of the application and of its *guard*, the process that supervises it.
-//! A Compose project's [`Addresses`] are in three sets: `of_project` has its own containers, `of_others` the gateways and
-//! other projects' containers, and `subnets` its whole networks, including addresses whose owner is not known yet.
+//! For example, a container connects to a mail server on another machine. The SYN leaves. The SYN-ACK passes
+//! `answers_forward` and `answers_to_containers`, and `answers` drops it, so the connection is never established.
+//!
+//! [`Rules`] has all that decides the content of one application's tables, and [`Rules::outbound_chains`] turns these
+//! of its fields into text for `nft`:
+//!
+//! - `admitted_cgroups` are the control groups of the application and of its *guard*, the process that supervises it.
+//!   Their programs are called *admitted*, and count as the application here. `docker_cgroup` is that of Docker.
+//! - `closed_ports` are the application's ports on this machine.
+//! - `containers` has a Compose project's [`Addresses`]. `of_project` has its own containers, and `of_others` the
+//!   gateways and other projects' containers. `subnets` has its whole networks, so an address that is only there has no
+//!   known owner yet.
 
 use super::{FIRST_PACKET, Rules, SENT_BY_ADMITTED, chain, for_addresses, sockets_of};
 use crate::holding::networks::Addresses;
@@ -34,7 +43,7 @@ pub const ANSWERS_CHAIN: &str = "answers";
 /// The bit of a connection's mark (`ct mark`) which says that an admitted program is the server.
 const SERVED_BY_ADMITTED: u32 = 1 << 27;
 
-/// These chains come after the source of an answer has been translated back, which has the priority 100.
+/// The priority of the base chains. It puts them after NAT has translated an answer's source back, at priority 100.
 /// Only then can the answer's socket be found.
 const PRIORITY: i32 = 150;
 
@@ -74,14 +83,15 @@ impl Rules {
         chains
     }
 
-    /// Picks the answers to the admitted programs. A UDP packet from another of them is accepted: the inbound chains have
-    /// given it the packet mark [`SENT_BY_ADMITTED`]. [`FIRST_PACKET`] matches a SYN.
+    /// Picks the answers to the admitted programs. A UDP packet from another admitted program is accepted at once. It
+    /// is recognised by the packet mark [`SENT_BY_ADMITTED`], which the chains for inbound traffic have set.
     fn answers_input_chain(&self) -> String {
         let mut input =
             vec![format!("meta mark & {SENT_BY_ADMITTED} != 0 meta l4proto udp accept")];
         for sockets in self.admitted_cgroups.iter().map(sockets_of) {
-            // The SYN-ACK of a listener has no socket that a rule could recognise (`nft_sock_get_eval_cgroupv2` in
-            // Linux). So a connection to an admitted listener is marked when its SYN arrives.
+            // `answers` has to accept the SYN-ACK of an admitted listener, but that packet has no socket that a rule
+            // could recognise (`nft_sock_get_eval_cgroupv2` in Linux). So the connection is marked earlier, when its
+            // SYN (`FIRST_PACKET`) arrives at the listener.
             input.push(format!(
                 "{FIRST_PACKET} {sockets} ct mark set ct mark | {SERVED_BY_ADMITTED}"
             ));
@@ -112,8 +122,8 @@ impl Rules {
         ]
         .concat();
         // Docker creates a missing network just before it starts the containers. Until its subnet is known, any new
-        // bridge may be that network, so the answers from an old interface to a new bridge are dropped. `last` is the highest
-        // index of an interface before the application's start.
+        // bridge may be that network, so the answers from an old interface to a new bridge are dropped. An interface is
+        // new if its index is above `last`, the highest index before the application's start.
         if family == Family::Inet && self.containers.lacks_network {
             let last = self.last_interface;
             rules

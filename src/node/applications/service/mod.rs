@@ -72,7 +72,7 @@ fn is_at_rest(applications: &Applications, name: &str) -> bool {
     // An application that runs on every machine has an instance on each, of which one is the *active* one. It is at rest
     // when no instance is changing, and the active role is not on its way to another machine.
     if let Some(instances) = applications.instance_statuses(name) {
-        // The `holder` is the active instance's node, and `is_ending` says that it is giving that role up.
+        // The holder is the active instance's node, and `must_give_up_grant` says that it is giving that role up.
         let is_active_role_moving =
             application.must_give_up_grant() || application.holder().is_none();
         let awaits_active =
