@@ -1,13 +1,17 @@
 //! Hands each entry that Raft has applied to those on this node whom it concerns.
 //!
-//! The cluster's state machine has already accepted or refused the entry's command, which is the *verdict*.
-//! [`EntryApplier::apply_command`] then takes these steps:
+//! An entry has a [`Command`], such as the commit of a SQLite transaction or the deletion of a database. The cluster's
+//! state machine has already accepted or refused it, which is the *verdict*. [`EntryApplier::apply_command`] then takes
+//! these steps:
 //!
-//! 1. It shows readers the command's *records*, which are small changes of ordinary files. Those are laid over the
-//!    *tree*, the internal database of directories and files, until a later transaction *folds* them into it.
+//! 1. It shows readers the command's *records*, which are small changes of ordinary files. Records are logged before
+//!    they reach the *tree*, the internal database of directories and files. So `committed_batches` keeps them for
+//!    readers, until a later transaction *folds* them into the tree.
 //! 2. It updates the [`Catalog`], this node's list of databases, for the command's commits or its deletion.
 //! 3. It delivers the verdict to the local writer that has proposed the command, if there is one.
 //! 4. It queues each transaction for its database, unless that writer has put the pages into the files itself.
+//!
+//! For a COMMIT on node A, for example, step 3 answers the program on A, and step 4 brings the pages to nodes B and C.
 //!
 //! An *incarnation* identifies one life of a database's name, from its creation to its deletion.
 
@@ -75,7 +79,8 @@ impl<'a> EntryApplier<'a> {
             }
         }
 
-        // The leader's arbiter of the write locks passes none on while a proposal for its database is undecided.
+        // The leader does not pass a database's write lock on to another node while a proposal for that database is
+        // undecided. Its arbiter, which hands out those locks, learns here that this proposal is decided.
         shared.arbiter().proposal_finished(command.id());
     }
 
@@ -97,7 +102,10 @@ impl<'a> EntryApplier<'a> {
         }
     }
 
-    /// Makes lookups of a deleted name wait until the tree, whose earlier changes may still be queued, has caught up.
+    /// Makes lookups of a deleted name wait until this node's tree has caught up with the deletion.
+    ///
+    /// The tree has an empty entry at each database's path, and earlier changes of the tree may still be queued.
+    /// Without the wait, the deleted database could show as an empty file.
     fn remember_deletion(self, name: &DatabaseName, entry: EntryId) {
         // With this test, the list forgets the earlier deletions that the tree has caught up with.
         let has_tree_reached = |index| {
@@ -158,12 +166,14 @@ impl<'a> EntryApplier<'a> {
     }
 }
 
-/// Whether this node's files may lack the pages of these accepted commits. Normally they have them if a local writer
-/// was waiting for the verdict.
+/// Whether this node's files may lack the pages of these accepted commits, so that the commits have to be queued. The
+/// files normally have the pages if a local writer was waiting for the verdict, which `local_pages` tells. There are
+/// two exceptions.
 fn may_lack_pages(commits: &[Commit], local_pages: LocalPages) -> bool {
-    // After a restart of the daemon, only some of the databases may still have their commits in their WALs.
+    // One command can commit to several databases. After a restart of the daemon, only some of them may still have
+    // their commits in their WALs.
     let spans_databases = commits.len() > 1;
-    // Such a commit is accepted even if a deletion has removed its writer's files.
+    // A commit that creates its database is accepted even if a deletion has removed its writer's files meanwhile.
     let creates_database = commits.iter().any(|commit| commit.incarnation.is_none());
     local_pages == LocalPages::MayBeMissing || spans_databases || creates_database
 }

@@ -13,8 +13,10 @@
 //! The handlers of the FUSE mount call [`ImmediateWrites`]. Its methods that create and remove files are in
 //! [`super::companion_files`].
 //!
-//! `state.gate` is the state machine with the database's locks. Its `hold` describes the holder of the write lock, with
-//! the [`Phase`] of that program's transaction. A *capture* follows the transaction's writes, to find its changed pages.
+//! `storage` has the database's files, and `state` is its mutex. There, `state.gate` is the state machine with SQLite's
+//! locks. The gate's `hold` describes the holder of the write lock, with the [`Phase`] of that program's transaction. A
+//! *capture* follows the transaction's writes, to find its changed pages. A commit is *undecided* until the Raft log
+//! has accepted or refused it.
 
 use super::error_log::UNKNOWN_PID;
 use super::monitor::StateMonitor;
@@ -119,7 +121,8 @@ impl<'a> ImmediateWrites<'a> {
     pub fn wal_truncate(self, len: u64) -> Result<(), Errno> {
         let mut state = self.state.lock();
         if state.has_exclusive_writer() && len == 0 {
-            // This follows the program's own checkpoint, and the WAL has no undecided commits under its lock.
+            // The program has the database to itself, as with `locking_mode=EXCLUSIVE`. It empties the WAL after its
+            // own checkpoint, and the WAL has no undecided commits under such a lock.
             return exclusive_use::empty_wal(self.storage, &mut state);
         }
         if may_truncate_wal(&state, len) {

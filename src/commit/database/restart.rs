@@ -1,14 +1,22 @@
 //! Resumes a database after a restart of the daemon, while applications have it open and may be in a transaction.
 //!
-//! The FUSE mount outlives the daemon. Before it answers a request, a daemon records the applications' open files and
-//! locks ([`super::restart_state`]). So however it ends, even by SIGKILL, the next daemon knows everything that the
-//! applications were told, and [`resume`] rebuilds its state from that. The kernel sends the unanswered requests again.
+//! The FUSE mount outlives the daemon. Before it answers a request, a daemon saves the applications' open files and
+//! locks in a [`RestartRecord`]. So however it ends, even by SIGKILL, the next daemon knows everything that the
+//! applications were told. [`resume`] rebuilds the [`Database`] from that record, in five numbered steps, and the
+//! kernel sends the unanswered requests again.
 //!
-//! The hard part is the holder of the write lock, which a [`Hold`] describes. [`super::inherited_writer`] works out how
-//! far its transaction has come, and [`super::inherited_commit`] finishes a COMMIT that was waiting for the Raft log.
+//! The hard part is the *writer*, the program that holds SQLite's write lock. A [`Hold`] names it, and has the
+//! [`Phase`] that its transaction has reached. Say the daemon was killed after it had *proposed* a transaction to the
+//! Raft log, while the writer waited in COMMIT. [`inherit_writer`] finds that this transaction is undecided,
+//! [`rebuild_transaction`] reads its writes back from the files, and [`ask_for_verdict`] finds out whether the log has
+//! accepted it. The kernel's repeated request gets that answer.
 //!
-//! The *gate* is the state machine with the database's locks. The *tail* is the commits that are in the WAL before the
-//! log has decided them. The WAL is *suspended*, which means hidden, while a program changes the journal mode.
+//! These parts of the database are used here:
+//!
+//! - `store` is the files on disk, and `storage` is the same files as programs see them through the mount.
+//! - `state` is the mutex with all that the daemon keeps in memory, and that has to be rebuilt. Its `gate` is the state
+//!   machine with SQLite's locks, and its `transaction` is that of the writer.
+//! - The *tail* ([`WalTail`]) is the commits that are in the WAL before the log has accepted or refused them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -41,13 +49,14 @@ pub fn resume(
     let record = read_record(inherited).map_err(|error| unreadable(error.to_string()))?;
     let proposal = inherited.proposal.as_deref().and_then(|bytes| postcard::from_bytes(bytes).ok());
 
-    // 2. Restore the journal mode, on which the following steps depend.
+    // 2. Restore the journal mode, on which the following steps depend. If a program was changing that mode, the WAL is
+    // *suspended* again, which means hidden from that program.
     restore_wal_file(database, &record)?;
     let mut state = database.state.lock();
     state.wal_suspension.set_owner(&database.storage, record.wal_suspended_for)?;
 
-    // 3. Rebuild the writer's transaction. If the writer has gone, the daemon itself may be recorded as the holder of the
-    // lock. That is dropped, because the log has the outcome of the transaction.
+    // 3. Rebuild the writer's transaction. If the writer had gone, the record may name the previous daemon as the
+    // holder of the write lock. Such a hold is dropped, because the log has the outcome of the transaction.
     let recorded_hold = record.hold.filter(|hold| hold.application().is_some());
     if recorded_hold.is_none() {
         clean_up_without_writer(database)?;
@@ -67,8 +76,8 @@ pub fn resume(
     database.note_use(&mut state);
     drop(state);
 
-    // 5. Continue what programs were waiting for. One such as `cp` may be in the middle of reading the database file,
-    // and must get the transactions in the WAL too.
+    // 5. Continue what programs were doing. A program such as `cp` may be in the middle of reading the database file,
+    // and must get the transactions in the WAL too. The writer may be waiting for the outcome of its COMMIT.
     database.overlay_wal_on_reads()?;
     if let Some(InheritedWriter { hold, undecided: Some(id) }) = writer {
         ask_for_verdict(database, id, hold.pid);
@@ -85,8 +94,7 @@ fn restore_wal_file(database: &Database, record: &RestartRecord<'_>) -> Result<(
     Ok(())
 }
 
-/// Removes the journal that a departed writer may have left, and *publishes* its last commit: enters it into the
-/// wal-index.
+/// Removes the journal that a departed writer may have left, and enters its last commit into the wal-index.
 fn clean_up_without_writer(database: &Database) -> Result<(), StoreError> {
     if database.storage.journal_is_hot() {
         database.store.rollback_journal().remove()?;
@@ -95,7 +103,8 @@ fn clean_up_without_writer(database: &Database) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Checks the writer's recorded phase against the files, which may be a step ahead of the record.
+/// Checks the writer's recorded phase against the files, which may be a step ahead of the record. Returns the hold with
+/// the corrected phase, and the id of the transaction if the writer still needs the log's decision.
 fn inherit_writer(
     database: &Database,
     record: &RestartRecord<'_>,
@@ -104,6 +113,8 @@ fn inherit_writer(
     tail: Option<WalTail>,
 ) -> InheritedWriter {
     let facts = WriterFacts {
+        // `base` is the position (transaction number and checksum) on which the transaction builds. `head` is the last
+        // committed position in the files, and `head_index` is its entry in the Raft log.
         base: record.base_position,
         proposal,
         tail,
@@ -135,6 +146,7 @@ fn rebuild_transaction(
         // it entered the last commit there.
         database.store.history().publish_if_needed()?;
     }
+    // The tracker finds the changed pages and the commit in the writer's writes.
     let tracker = WriteTracker::resume(&database.storage, hold).map_err(|error| {
         StoreError::Invalid { name: database.name.clone(), reason: error.to_string() }
     })?;
@@ -147,11 +159,13 @@ fn rebuild_transaction(
         .leaves_wal
         .map(|leaves_wal| if leaves_wal { JournalMode::Rollback } else { JournalMode::Wal });
     if writer.undecided.is_some() {
+        // The COMMIT now waits for two things: the log's decision, and the kernel's repeated request.
         transaction.stage = CommitStage::Inherited;
     }
     Ok(transaction)
 }
 
+/// Restores the open FUSE handles, SQLite's locks, and this node's hold on the cluster-wide write lock.
 fn restore_handles_and_locks(
     database: &Database,
     state: &mut State,
@@ -159,11 +173,12 @@ fn restore_handles_and_locks(
     hold: Option<Hold>,
     tail: Option<WalTail>,
 ) -> Result<(), StoreError> {
-    // A fenced handle belongs to an earlier run of its application, and must not write.
+    // A handle is *fenced* if a newer run of its application has taken over. It must never write again.
     let is_fenced = hold.is_some_and(|hold| record.fenced.contains(&hold.handle));
     database.is_writer_fenced.store(is_fenced, Ordering::SeqCst);
     state.handles =
         Handles::inherit(record.open.into_owned(), record.fenced.into_owned(), record.backing_id);
+    // A *lock cache* is shared memory through which a program keeps its locks between transactions, to save requests.
     state.lock_caches = LockCaches::inherit(&database.store)?;
     let (tail_frame, mode) = (tail.map(|tail| tail.tip.frame), database.storage.gate_mode());
     state.gate.resume(record.locks.into_owned(), hold, tail_frame, record.cluster_lock, mode);
@@ -177,7 +192,8 @@ fn repeat_unfinished_steps(
     hold: Option<Hold>,
     tail: Option<WalTail>,
 ) -> Result<(), StoreError> {
-    // Several commits can share a log entry, as a *group*. A flag in the wal-index tells the writer of such a tail.
+    // The tail may be a *group*: several commits that share one log entry. The writer learns that from a flag in the
+    // wal-index, which is set again here.
     if tail.is_some_and(|tail| tail.is_group()) {
         let has_group = true;
         database.store.wal().announce_group(has_group);

@@ -12,7 +12,13 @@
 //! 2. [`Database::call_leader`] gets the cluster-wide lock, and passes the event `ClusterLockGranted`.
 //! 3. The effect of that is `BeginWrite`, and [`Database::begin_write`] answers the program.
 //!
-//! With write-behind or group commit, the WAL can have commits that the log has not decided yet. They are its *tail*.
+//! [`Database`] is one replicated SQLite database on this node. Its mutex, `state`, holds the gate and the open
+//! transaction. `storage` has its files, and `shared` is what all databases of the node share: the Raft `group`, the
+//! settings, and the last log entry that the node has `applied`. Replies to the kernel and slow work must wait until
+//! the mutex is released, so a step collects them in a [`Deferred`], which [`Database::with_state`] runs afterwards.
+//!
+//! Some settings let a writer go on before the Raft log has accepted or refused its commit. Such undecided commits at
+//! the end of the WAL are its *tail*.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -46,6 +52,7 @@ impl Database {
         let may_hang = self.shared.group.sync_latency() > SYNC_WAIT_MAX;
         // `off_worker` is tokio's `block_in_place`.
         let value = if may_hang { off_worker(run) } else { run() };
+        // One task applies all queued transactions, so no second one is started while the first has yet to run.
         if deferred.apply && !self.is_apply_scheduled.swap(true, Ordering::SeqCst) {
             deferred.task(self, Self::apply_as_scheduled);
         }
@@ -83,7 +90,7 @@ impl Database {
         event: Event,
         deferred: &mut Deferred,
     ) {
-        // While a program changes the journal mode, the WAL is suspended. That ends when the program releases SHARED.
+        // While a program changes the journal mode, the WAL is hidden from it. That ends when it releases SHARED.
         if let Event::Unlock(request) = &event
             && state.wal_suspension.is_ended_by(*request)
         {
@@ -108,17 +115,20 @@ impl Database {
         }
         // Programs with this project's native library read the current transaction number from shared memory.
         state.lock_caches.share_txids(&self.store, state.gate.stage);
+        // The next daemon takes over the locks from this record, if this one ends.
         state.record_for_restart(&self.storage);
-        // Reads of a group commit's frames wait for the log's decision, which is known once the tail is not pending.
+        // Several commits of the tail can share one log entry, as a *group*. Reads of their frames wait for the log's
+        // decision, which is known once the tail is not pending.
         if !matches!(state.gate.tail, Tail::Pending { .. }) {
             self.answer_group_requests(state, deferred);
         }
-        // A COMMIT from before a restart of the daemon is ended here, if the log has decided it and nobody waits for
-        // it.
+        // The previous daemon may have left a COMMIT unanswered. If the log has decided that transaction, and its
+        // writer does not wait for the answer, it is ended here.
         self.end_inherited_unless_writer_waits(state, deferred);
         self.state.notify_stepped();
     }
 
+    /// Performs one effect. An `id` in an effect names the lock request that waits for an answer.
     fn carry_out(self: &Arc<Self>, state: &mut State, effect: Effect, deferred: &mut Deferred) {
         match effect {
             Effect::Answer { id, answer } => self.answer_lock_request(state, id, answer, deferred),
@@ -127,6 +137,8 @@ impl Database {
                 deferred.checkpoint |=
                     end_transaction(&self.storage, &self.checkpointer, state, pid, committed);
             }
+            // A writer with a rollback journal has gone and left changes. They are hidden from readers while the log
+            // may still accept them, and removed once they can never be committed.
             Effect::HideChanges => deferred.task(self, Self::hide_changes),
             Effect::RemoveChanges => deferred.task(self, Self::remove_changes),
             Effect::Doomed { pid } => {
@@ -153,10 +165,11 @@ impl Database {
             Effect::UndoTail => deferred.task(self, Self::undo_tail),
             // Other nodes' transactions can be applied. `with_state` starts that.
             Effect::Apply => deferred.apply = true,
+            // A new database is switched to WAL mode while nobody uses it.
             Effect::SwitchToWal => deferred.task(self, Self::switch_to_wal),
             Effect::RequestClusterLock { ticket } => {
-                // A ticket identifies one request for the cluster-wide lock. The next number and the count of nodes are
-                // cached here, because `conditions` needs them at every step.
+                // A ticket identifies one request for the cluster-wide lock. `conditions` needs the next ticket's
+                // number and the count of the other nodes at every step, so both are cached here.
                 self.shared.next_ticket_number.fetch_max(ticket.number + 1, Ordering::Relaxed);
                 self.shared
                     .other_node_count
@@ -218,7 +231,8 @@ fn conditions(storage: &Storage, state: &State) -> Conditions {
         mode: storage.gate_mode(),
         term: shared.leadership().term,
         reaches_quorum: shared.group.has_quorum_contact(),
-        // Only the node that runs a supervised application is granted the right to write its databases.
+        // No writer may begin while a checkpoint is about to restart the WAL, or the node admits no new transactions.
+        // And a database of a supervised application may be written only on the node that runs the application.
         is_closed_to_writers: state.are_writers_paused
             || shared.admission.is_closed()
             || !shared.is_granted(storage.name()),

@@ -1,7 +1,8 @@
 //! Answers a COMMIT when the Raft log has accepted or refused its transaction, which is the *verdict*.
 //!
-//! [`super::committing`] has *withheld* the COMMIT's last file operation, and proposed the transaction. The proposer
-//! then reports one of three outcomes:
+//! A COMMIT ends with one file operation, such as the write of the WAL's commit frame or the removal of the journal.
+//! The daemon has *withheld* that operation, so it has neither performed nor answered it, and has proposed the
+//! transaction to the log. The callback from [`Database::outcome_callback`] then gets one of three outcomes:
 //!
 //! | Outcome | The withheld operation | The write lock |
 //! |---|---|---|
@@ -9,8 +10,10 @@
 //! | Refused, or never sent | It fails with `EIO`, and SQLite rolls back. | The program releases it as usual. |
 //! | Timed out | It fails with `EIO`. | It stays held until a *late* verdict comes. |
 //!
-//! Each outcome is passed on to the *gate*, the state machine with the database's locks. Replies go into `deferred`,
-//! which sends them when the database's mutex is released.
+//! [`Database`] is one replicated SQLite database on this node, and [`State`] is the content of its mutex. That keeps
+//! the withheld operation in the transaction's [`CommitStage`], from which `take_proposed` takes it once. It also has
+//! the *gate*, the state machine with the database's locks, to which `step_gate` passes each outcome. Replies to the
+//! kernel go into `deferred`, which sends them when the mutex is released.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,6 +45,7 @@ impl Database {
         })
     }
 
+    /// Handles an outcome as the table above says. After a timeout it is called again, with the late verdict.
     fn on_event(self: &Arc<Self>, id: TransactionId, event: propose::Event) {
         self.with_state(|state, deferred| {
             match event {
@@ -88,8 +92,10 @@ impl Database {
         self.finish_failed_commit(state, gate::Event::CommitRefused, deferred);
     }
 
-    /// Tells the gate how a COMMIT that got an error has ended. A writer that has the database to itself keeps its
-    /// lock, so the tracking of its next transaction begins here.
+    /// Tells the gate how a COMMIT that got an error has ended.
+    ///
+    /// The daemon normally sees a transaction begin when its program takes the write lock. A program with
+    /// `locking_mode=EXCLUSIVE` never releases that lock, so the tracking of its next transaction begins here.
     pub(super) fn finish_failed_commit(
         self: &Arc<Self>,
         state: &mut State,

@@ -9,6 +9,16 @@
 //! | is new, and none of its content was published yet | the whole change     | nothing           |
 //! | has other unpublished writes                      | permissions and time | the permissions   |
 //! | is unchanged, or not open                         | nothing              | the whole change  |
+//!
+//! [`Attributes`] is the part of the file system that handles attributes. [`Attributes::set_attributes`] lets
+//! [`destination`] choose the row, and passes the two parts of the change to `apply_to_draft` and `commit_to_tree`.
+//! *Permissions* are the mode, the owner and the group. [`Attributes::set_database_attributes`] handles a SQLite
+//! database, which has no draft.
+//!
+//! An [`Entry`] is a file's row in the tree. A [`DraftState`] has its own copy of that `entry`, and these other fields:
+//!
+//! - `change` says whether programs have changed the file, and `stage` whether the draft can still be published.
+//! - `new_permissions` is `Some` if publishing the draft also has to set the file's permissions.
 
 use std::sync::Arc;
 
@@ -43,11 +53,13 @@ fn may_be_new_file(draft: &DraftState) -> bool {
     draft.is_unnamed() || (draft.is_unpublished() && !has_published_content(&draft.entry))
 }
 
-/// Returns the destination of a change. `in_tree` is the tree's entry of a file that [may be new](may_be_new_file). It
-/// confirms that, because another node may have published content meanwhile.
+/// Returns the destination of a change. `in_tree` is the tree's entry, which the caller reads only if the file
+/// [may be new](may_be_new_file). The draft alone cannot prove that it is new, because another node may have published
+/// content meanwhile.
 fn destination(draft: &DraftState, in_tree: Option<&Entry>, change: NewAttributes) -> Destination {
     let is_new_file = match in_tree {
-        // A fenced draft is one that will never be published, so it cannot carry the change.
+        // A draft is fenced if its programs have lost the right to write. It never becomes the file's next version, so
+        // it cannot carry the change.
         Some(entry) => {
             !has_published_content(entry) && draft.is_unpublished() && !draft.stage.is_fenced()
         }
@@ -96,7 +108,7 @@ impl Attributes {
         change: NewAttributes,
     ) -> Result<NewAttributes> {
         let _writer = open.writer.lock().await;
-        // The wait may have been long, and the caller may have lost a file lock meanwhile.
+        // The wait for that mutex may have been long. The call fails if its process has lost a file lock meanwhile.
         LockCheck::check_current_call()?;
         let needs_entry = may_be_new_file(&open.draft.lock().state);
         let in_tree = if needs_entry { self.context.tree.entry(open.instance.file)? } else { None };
@@ -129,8 +141,10 @@ impl Attributes {
         }
     }
 
-    /// The recorder replicates the change as a replayable [`Action`] in an application's directory, and otherwise as a
-    /// transaction.
+    /// Applies the change to the file's entry in the tree, and replicates it.
+    ///
+    /// In an application's directory, the `recorder` sends only the [`Action`], a description of the change that other
+    /// nodes replay. Elsewhere it commits a transaction of the tree.
     async fn commit_to_tree(&self, file: FileId, change: NewAttributes) -> Result<()> {
         let tree = Arc::clone(&self.context.tree);
         let set = move |tables: &Tables<'_>| {

@@ -1,7 +1,9 @@
 //! Lets calls wait until a quorum has this node's records.
 //!
-//! A *record* describes one change of the files in the directory of an application that runs on this node. It is either
-//! *committed* to the Raft log, or *lost*, because the application's time on this node (its *epoch*) has ended first.
+//! An application runs on one node at a time, and only that node may write its directory. One such period is an
+//! *epoch*, and a [`SoleWriter`] names a directory and an epoch. Each change of the files there, such as a `mkdir`,
+//! becomes a numbered *record*, which waits on this node in `tree.own_records`. It is then either *committed* to the
+//! Raft log, or *lost*, because the epoch has ended first. A [`RecordRun`] has the records of one writer.
 //!
 //! Each application has a *send queue* in the crate `commit`, which decides when to send its records, and retries.
 //! [`Committer`] works with those queues in both directions:
@@ -9,8 +11,8 @@
 //! - For the file system, the `send_*` methods ask a queue to send, and the `wait_*` methods also await the outcome.
 //! - For the queues, it implements [`RecordStore`], from which they fetch the records.
 //!
-//! A queue commits records either as a *batch*, which is a log entry, or by a *fold*, which is a transaction that stores
-//! their effect in the *tree*, the replicated SQLite database of all ordinary files.
+//! A send queue commits records in one of two ways. A *batch* is a log entry with the records themselves. A *fold* is a
+//! transaction that stores their effect in the *tree*, the replicated SQLite database of all ordinary files.
 
 use std::io;
 use std::sync::Arc;
@@ -30,7 +32,7 @@ use litefs_py_logic::pending::UncommittedRecords;
 /// The link between the records of this node and the send queues of their applications, which do the committing.
 pub struct Committer {
     tree: Arc<Tree>,
-    /// Commits transactions of the tree. It is used here only to fold.
+    /// Commits transactions of the tree. It is none of the send queues, and is used here only to fold.
     tree_queue: Arc<CommitQueue>,
     /// The value of a counter of new records at the last [`RecordStore::sync_to_disk`].
     synced_generation: Mutex<Option<u64>>,
@@ -117,12 +119,12 @@ impl Committer {
     /// Waits until a quorum has all earlier changes of the application that owns this path: its records and the
     /// transactions of its databases. Otherwise synced data could survive a crash that an earlier change does not.
     ///
-    /// It fails if some of those were lost, and the application does not run on this node.
+    /// It fails if some of those changes were lost, unless the application runs on this node again.
     pub async fn wait_before_fsync(&self, path: &[u8]) -> Result<()> {
         let cluster = self.tree.databases.cluster();
         let send_queues = cluster.pending();
         self.wait_for(&send_queues.records_preceding(path)).await?;
-        // The log's *verdict* accepts or refuses each of the transactions.
+        // `VERDICT_TIMEOUT` limits the wait until the log has accepted or refused each of the transactions.
         let are_commits_accepted = cluster.commit_pending(path, VERDICT_TIMEOUT).await?;
         let has_loss = !are_commits_accepted || self.tree.own_records.has_loss_at(path);
         // A loss is remembered for the life of the daemon. But if this node has the right to run the application again

@@ -1,8 +1,13 @@
 //! Starts one *instance* (one run of the application on this machine), watches it, and stops it.
 //!
-//! The supervisor calls [`Supervisor::run_instance`] again and again while this machine has the *grant*, the leader's
-//! permission to run the application. The run ends with an [`Interruption`] or with the end of the grant, and that
-//! decides how the instance is stopped:
+//! A [`Supervisor`] runs the application while this machine has the *grant*, the leader's permission to do so, whose
+//! serial number is `epoch`. Its `payload` is what it runs: a command, systemd units or a Compose project. Its
+//! `heartbeat` sends this machine's report to the leader, including the *findings* about the instance, and receives the
+//! leader's answers, which renew the grant. The instance runs under a *watchdog*, a process that kills it if the grant
+//! expires.
+//!
+//! The supervisor calls [`Supervisor::run_instance`] for each start. [`Supervisor::watch_instance`] then waits for an
+//! [`Interruption`], unless the grant ends first. [`Supervisor::finish_run`] stops the instance according to the cause:
 //!
 //! | Cause | Open requests are drained | It gets time to stop by itself |
 //! |---|---|---|
@@ -37,7 +42,8 @@ enum Interruption {
     Unhealthy(String),
     /// Somebody has replaced its containers, so it is started again.
     Replaced(String),
-    /// An operator has asked for a restart, or a `--local` path was remounted, which needs new Landlock rules.
+    /// An operator has asked for a restart, or a `--local` path (one that stays on this machine) was remounted. The
+    /// Landlock rules that confine the instance name inodes, so only a new instance can write to the new mount.
     Restart,
 }
 
@@ -82,7 +88,8 @@ impl Supervisor<'_> {
         let watching =
             self.watch_instance(&monitor, on_readiness, writable_inodes, fulfilled_restart);
         let interruption = self.while_granted(Some(&instance), Box::pin(watching)).await;
-        // What the monitor has reported about the instance's health is no longer true.
+        // The monitor, which runs the health checks, has ended. So its findings are withdrawn: that the instance has
+        // worked for a while (`steady_epoch`), and what was wrong with it (`trouble`).
         self.heartbeat.update_findings(|findings| {
             findings.steady_epoch = None;
             findings.trouble = None;
@@ -102,7 +109,8 @@ impl Supervisor<'_> {
     ) -> Interruption {
         let instance = monitor.instance;
         let mut signals = self.signals.subscribe();
-        // The first start of a new release is a *trial*: its checks are stricter, and a firewall keeps clients away.
+        // After an update, the first start of the new release is a *trial*: its checks are stricter, and a firewall
+        // keeps clients away.
         let stage = if self.is_new_release() { Stage::Trial } else { Stage::Starting };
         let mut unhealthy = pin!(async {
             // The health checks begin only once the instance's watchdog process starts the application. Before that, a
@@ -118,7 +126,7 @@ impl Supervisor<'_> {
         let asks_for_restart = |renewal: &Renewal| {
             renewal.answer.restart.is_some_and(|request| Some(request) != fulfilled_restart)
         };
-        // `explain` adds the last write that the sandbox has refused, which may have caused the failure.
+        // `explain` adds the last write that Landlock has refused, which may have caused the failure.
         loop {
             tokio::select! {
                 how = instance.exited() => return Interruption::Exited(instance.refused_writes.explain(how)),
@@ -172,7 +180,8 @@ impl Supervisor<'_> {
     /// Lets the instance stop by itself, for as long as the grant and the stop timeout allow.
     async fn stop(&self, instance: &Instance, was_ready: bool) {
         tracing::info!(epoch = self.epoch, "stopping the application");
-        // The address goes first. A client then repeats its SYN until the next machine has it, instead of being reset.
+        // The floating IP address, which moves with the application, is removed first. A client then repeats its SYN
+        // until the next machine has the address, instead of being reset.
         self.remove_address();
         self.set_readiness(Readiness::NotReady);
         instance.terminate();

@@ -10,7 +10,8 @@
 //! of their requests, and the leader's own node gets no priority.
 //!
 //! An application outlives its node's daemon, so the node keeps its locks while that restarts. [`restart`] sets the
-//! deadlines for this, and may enter a restarting node as the holder on a guess, with an unknown ticket.
+//! deadlines for this. If a daemon ends before it has reported, the leader may *guess* that its node holds a lock, and
+//! enter it as the holder without knowing its ticket.
 //!
 //! # What the nodes do
 //! - Every request has a [`Ticket`] that is higher than all earlier ones of its node. A node uses a grant only if it is
@@ -274,9 +275,11 @@ impl WriteLocks {
     /// Handles a node's report of the locks that it holds, each with its ticket. Every node reports to a new leader,
     /// and repeats the report if it is not sure that it was answered.
     ///
-    /// The first node that reports a lock gets it. Once the reporting period is over, reports no longer win locks. Within
-    /// it, a node may release a lock and then get it back through a delayed copy of its report. It does not know of that,
-    /// and so releases the lock again at the next recall.
+    /// The *reporting period* lasts while the leader still waits for any node's report. Within it, the first node that
+    /// reports a lock gets it. Afterwards, a report wins no lock.
+    ///
+    /// A delayed copy of a report can give a node a lock that it has released since. That is harmless: the node does
+    /// not use the lock, and releases it again at the next recall.
     pub fn handle_report(
         &mut self,
         now: Duration,

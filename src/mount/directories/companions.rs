@@ -5,9 +5,15 @@
 //! `cp` then creates or overwrites a companion, the database first turns into an ordinary file. No handle of it is open on
 //! this node then, so none has to be moved to the file.
 //!
-//! After such a conversion, the request has to run again on the file. [`Call::retry_open`] arranges that for an `open`,
-//! and [`reroute`] for any other request. [`Answer::PassToDatabaseAt`] also gives the handlers the companion's path, and
-//! [`Answer::Done`] is an empty success.
+//! The handlers are methods of [`Call`], which is one FUSE `request` with the mount's inode table (`shared.inodes`) and
+//! its ordinary files (`tree`). A [`KnownDatabase`] is that table's entry for a database. The handlers end like this:
+//!
+//! | Result | Meaning |
+//! |---|---|
+//! | [`Answer::PassToDatabase`] | The handlers for databases answer the request. |
+//! | [`Answer::PassToDatabaseAt`] | The same, and they also get the companion's path. |
+//! | [`Answer::Done`] | The request succeeds, with an empty reply. |
+//! | [`Call::retry_open`], [`reroute`] | The database has become a file. An ESTALE makes the request run again on it. |
 
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -119,7 +125,7 @@ impl Call<'_> {
     }
 
     /// Prepares the creation of a companion file. Turns the database into an ordinary file if it is closed, and returns
-    /// whether it did.
+    /// whether it did. Unlike [`Self::convert_with_empty_companion`], it leaves the creation to the caller.
     pub async fn turn_into_file_if_closed(&self, name: &DatabaseName) -> Result<bool> {
         let is_closed = self.wait_until_closed(&*self.find_database(name)?).await;
         if is_closed {

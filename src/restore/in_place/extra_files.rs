@@ -100,8 +100,9 @@ impl ExtraFiles<'_> {
             // The backup keeps ordinary files in one database, the tree, and has none without it. It never has sockets and pipes.
             self.contents.tree.is_some() && (kind.is_dir() || kind.is_file() || kind.is_symlink())
         };
-        // For each database, the tree has an empty placeholder file. So an empty file in the tree at an excluded path may be
-        // the placeholder of an excluded database, and `contents` leaves it out. Its absence there proves nothing.
+        // The tree has an empty placeholder file at the path of each database, even of an excluded one. `contents`
+        // therefore leaves out every empty file at an excluded path. So if the mount has such a file, its absence from
+        // `contents` does not prove that it is new.
         let may_have_existed = self.contents.was_excluded(path)
             && child.metadata().is_ok_and(|file| file.is_file() && file.len() == 0);
         would_be_in_backup && !may_have_existed && !self.contents.items.contains_key(path)

@@ -52,9 +52,9 @@ impl ContainerLayers {
         containers.map(read).collect::<Result<_, _>>().map(Self)
     }
 
-    /// A path of `--replicate` can mean a directory of the machine, or one inside containers. This moves the second kind
-    /// from `choices.replicate` to `choices.in_containers`, once for each service. `previous` are those that the
-    /// previous definition has.
+    /// A path of `--replicate` can mean a directory of the machine, or one inside containers. This moves the second
+    /// kind from `choices.replicate` to `choices.in_containers`, once for each service. In an update, `previous` has
+    /// the directories inside containers that are replicated already.
     pub fn split_off_container_paths(
         &self,
         model: &Model,

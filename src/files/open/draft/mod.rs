@@ -1,21 +1,23 @@
 //! The content of an open file as programs on this node see it: the version that they opened, and their writes since.
 //!
-//! Committing each write would be too slow. So the writes collect in a [`Draft`], until [`crate::publish`] *publishes*
-//! it, that is, commits it as the file's next version in the *tree*, the replicated SQLite database of all ordinary
-//! files. The content is a list of *pieces* of 64 KiB, and the id of each says where its bytes are:
+//! Committing each write would be too slow. So the writes collect in a [`Draft`], until the node *publishes* it, that
+//! is, commits it as the file's next version in the *tree*, the replicated SQLite database of all ordinary files.
+//!
+//! The content is a list of *pieces* of 64 KiB. [`Draft::read`] finds the bytes of each piece by its id:
 //!
 //! | Id | The bytes are |
 //! |---|---|
 //! | [`HOLE`] (0) | Zeros |
-//! | [`LOCAL`] (-1) | In the draft's [`Spool`], a sparse file in the node's data directory |
-//! | Above `HOLE` | In the cluster: in the tree, or in a *block*, a file beside the tree with 4 MiB of a large file |
+//! | [`LOCAL`] (-1) | In the draft's [`Spool`], a sparse file on this node's disk, at their offset in the file |
+//! | Above `HOLE` | In the cluster, and are read through the tree |
 //!
-//! A small write may leave its piece in the cluster. The spool then has only the written bytes, an *overwrite*, which a
-//! read lays over the piece.
+//! Say a program opens a file with the pieces `[7, 8]`. That version is the draft's *base*. If the program rewrites the
+//! second piece, the content becomes `[7, LOCAL]`. If it changes a few bytes of the first piece, the id may stay 7. The
+//! spool then has only those bytes, an *overwrite*, which a read lays over piece 7.
 //!
-//! A draft begins with the pieces of the opened version, its *base*. If another node commits a version meanwhile, the
-//! draft is *merged* into that one. A draft is also kept on the disk, because programs keep their files open while the
-//! daemon restarts. This file has the type and its reads, and these modules have the other operations:
+//! If another node commits a version meanwhile, the draft is *merged* into that version. A draft is also saved on the
+//! disk, because programs keep their files open while the daemon restarts. This file has the type and its reads, and
+//! these modules have the other operations:
 //!
 //! - [`editing`] applies writes and truncations, with the help of [`spooling`], [`copying`] and [`written`].
 //! - [`saving`] writes the draft to the disk, and [`loading`] reads it after a restart.
@@ -59,7 +61,7 @@ fn is_in_cluster(id: PieceId) -> bool {
 /// Where the drafts of a node are kept.
 pub struct DraftDirectory {
     path: PathBuf,
-    /// One file with a small slot for each unchanged draft, which is cheaper than a spool.
+    /// One shared file with a small slot for each unchanged draft. That saves creating a spool for every `open`.
     slots: Slots,
 }
 
@@ -98,7 +100,8 @@ pub struct Draft {
     /// Copies of the base's pieces that the cluster is about to delete, by their index. A merge needs them to tell what
     /// another node has changed.
     pub(crate) base_copies: BTreeMap<usize, Arc<[u8]>>,
-    /// The bytes of other nodes that merges have put into the content, and that no program has read since.
+    /// The bytes of other nodes that merges have put into the content, and that no program has read since. A write to
+    /// them is refused, because its program has computed it from the older bytes.
     pub(crate) unread_changes: UnreadChanges,
 
     // What publishing needs.
@@ -109,14 +112,15 @@ pub struct Draft {
     /// While this is set, publishing waits, so that it does not commit half of a write.
     pub(crate) split_append: Option<SplitAppend>,
     pub(crate) noted_locks: Option<NotedLocks>,
-    /// The threads that have changed it. 0 stands for unknown ones, such as those under the previous daemon.
+    /// The threads that have changed it. 0 stands for unknown ones, such as those under the previous daemon. A `close`
+    /// uses this to tell whether the changes are those of other processes, which still have the file open.
     pub(crate) writers: BTreeSet<u32>,
 
     // Where the draft is saved.
     directory: Arc<DraftDirectory>,
-    /// Identifies this draft among the versions of the file that are open on this node.
+    /// The file's id, and a number that tells apart the versions of the file that are open on this node.
     instance: FileInstance,
-    /// It rises with each new draft of the instance, so that the next daemon can tell which saved one is the newest.
+    /// It rises with each draft that follows a commit, so that the next daemon can tell which saved one is the newest.
     serial: u64,
     /// The draft has one of the directory's slots until it is changed, and a spool from then on. If the disk is full, it
     /// may have neither, and can still be read.
@@ -125,8 +129,10 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Returns an unchanged draft of the version with this entry and these pieces. The draft gets a random stamp, which
-    /// its commit stores in the tree. A retried commit finds out from that stamp that the first attempt has succeeded.
+    /// Returns an unchanged draft of the version with these pieces and this `entry` (its name and attributes).
+    ///
+    /// The draft gets a random `stamp`, which its commit stores in the tree. A retried commit that finds the stamp
+    /// there knows that the first attempt has succeeded.
     pub fn new(
         directory: &Arc<DraftDirectory>,
         instance: FileInstance,
@@ -162,7 +168,8 @@ impl Draft {
         self.instance
     }
 
-    /// Returns all pieces that the draft refers to: those of its content, its base, its upload and its unread changes.
+    /// Returns all pieces that the draft refers to, and that the cluster must not delete: those of its content, its
+    /// base, its upload and its unread changes.
     pub fn referenced_pieces(&self) -> impl Iterator<Item = PieceId> {
         let content_and_base = self.pieces.iter().chain(self.base.iter().flatten());
         content_and_base
@@ -171,8 +178,10 @@ impl Draft {
             .chain(self.unread_changes.pieces())
     }
 
-    /// Whether reading these bytes may need a block. That includes a *patch*, a piece that the cluster stores as its
-    /// differences from another piece, which may be in a block.
+    /// Whether [`Self::read`] of these bytes may be slow, so that the caller should run it on another thread.
+    ///
+    /// The tree keeps the pieces of a large file in *blocks*, separate files of 4 MiB, and reading one may wait for the
+    /// disk. A *patch* counts too. It is stored as the differences from another piece, which may be in a block.
     pub fn reads_blocks(&self, offset: u64, len: u64) -> bool {
         let mut indices = offset / PIECE_BYTES..offset.saturating_add(len).div_ceil(PIECE_BYTES);
         indices.end = indices.end.min(self.pieces.len() as u64);
@@ -202,7 +211,7 @@ impl Draft {
                 HOLE => {}
                 LOCAL => self.spool.as_ref().ok_or(FileError::PieceGone)?.read(position, part)?,
                 id => {
-                    // A stored piece may be short. Zeros follow its bytes.
+                    // This finds the piece in the tree's own rows or in a block. It may be short, and zeros follow it.
                     let piece = tree.read(|tables| tables.pieces().read(id))?;
                     let stored_end = piece.len().min(offset_in_piece + part.len());
                     let stored = piece.get(offset_in_piece..stored_end).unwrap_or_default();

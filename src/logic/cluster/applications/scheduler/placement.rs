@@ -1,14 +1,24 @@
 //! Chooses the node on which an application runs: for its next start, and for a move while it is running.
 //!
-//! A *guard* supervises the application on one machine, and the *holder* is the one whose node has the *grant*, the
-//! right to run it. Another node is considered if both of these are true:
+//! The [`Scheduler`] runs on the Raft leader. `apps` is the log's state of all applications, and the scheduler adds
+//! the last report of each *guard*, the process that supervises an application on one machine. The *holder* is the node
+//! with the *grant*, the right to run the application. Three questions are answered here:
 //!
-//! - It is a *candidate*: the log lists its guard, with a version that is new enough ([`Application::candidates`]).
-//! - It is *available*: its guard has just reported that it could start the application.
+//! 1. Which node gets the next grant? [`Scheduler::choose_node`] takes the one with the least [`Drawbacks`].
+//! 2. Should a running application move by itself? [`Scheduler::move_target`] says where to.
+//! 3. May it move as an operator asks? [`Scheduler::plan_move`] checks that, with the methods that follow it.
 //!
-//! Such a node is a last resort if an operator has *drained* it, or if it has a *fault*, which is trouble with its disk
-//! or with the floating IP address. An undrained candidate is a *standby*. *Partners* are applications that must share a
-//! machine, and so move together. The methods about them are in [`super::ties`].
+//! These words describe a node other than the holder. It can be chosen only if it is a candidate and available.
+//!
+//! | Word | Meaning |
+//! |---|---|
+//! | candidate | The log lists its guard, with a version that is new enough ([`Application::candidates`]). |
+//! | available | Its guard has just reported that it could start the application. |
+//! | drained | An operator has taken it out of service, so it is a last resort. |
+//! | standby | It is a candidate, and not drained. |
+//! | fault | It has trouble with its disk or with the application's floating IP address, so it is a last resort. |
+//!
+//! *Partners* are applications that must share a machine, and so move together. The scheduler's `ties` lists them.
 
 use std::time::Duration;
 
@@ -29,12 +39,14 @@ struct Drawbacks {
     fault_drained_unplanned: (bool, bool, bool),
     /// The application's failures on the node, up to [`FAILURES_MAX`].
     failures: u32,
-    /// Machines that have reached [`FAILURES_MAX`] take turns in the order of their ids, beginning after the one that
-    /// failed last. The flag says that the node has had its turn.
+    /// This is `Some` for a node that has reached [`FAILURES_MAX`]. Such nodes take turns in the order of their ids,
+    /// beginning after the one that failed last. The flag says that the node has had its turn. So after a failure on
+    /// node 2, the order is 3, 1, 2.
     place_in_rotation: Option<(bool, NodeId)>,
     is_not_preferred: bool,
+    /// How many applications the node runs already.
     running_applications: usize,
-    /// Another node's guard is asking for the grant right now, or none is.
+    /// False only for the node whose guard is asking for the grant right now, if the application has no partners.
     loses_tie: bool,
 }
 
@@ -61,6 +73,7 @@ impl Scheduler {
         self.choose_node(now, apps, name, Some(asking)) == Some(asking)
     }
 
+    /// Returns the available candidate with the least [`Drawbacks`], among those that suit the application's partners.
     fn choose_node(
         &self,
         now: Duration,
@@ -149,7 +162,8 @@ impl Scheduler {
             && !stays_in_place(grant, &partners)
             && target_available_for >= RETURN_DELAY;
 
-        // A fault is timed from the reports that this leader has seen.
+        // A fault moves the application once the holder has had it for `FAULT_DELAY`, and the target has been without
+        // one for as long. The leader measures both times by the reports that it has seen.
         let has_lasting_fault = self.has_fault(name, grant.node)
             && self.available_for(now, name, grant.node).is_some_and(|time| time >= FAULT_DELAY);
         // The nodes also time the faults of their disks themselves, so that a new leader need not wait again.
@@ -184,6 +198,7 @@ impl Scheduler {
         (name, application): (&str, &Application),
         requested: Option<NodeId>,
     ) -> Result<Option<Move>, Conflict> {
+        // An operation, such as an update, has stopped the application and will start it again.
         if let Some(operation) = apps.operation(name)
             && application.goal == Goal::Pause
         {
@@ -192,6 +207,7 @@ impl Scheduler {
         if application.goal != Goal::Run {
             return Err(Conflict::Stopped);
         }
+        // The holder itself is requested. Nothing has to be done, unless another move away from it is planned.
         if requested.is_some()
             && requested == application.holder()
             && !application.must_give_up_grant()

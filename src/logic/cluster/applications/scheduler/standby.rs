@@ -1,9 +1,12 @@
 //! What the leader does about a report of a *standby*: a guard whose node has no *grant*, the right to run the
 //! application.
 //!
-//! A *guard* supervises the *instance* (the application's processes) on one machine. Each report leads to at most one
-//! change of the Raft log, and is then handled again. [`Scheduler::handle_standby_report`] stops at the first of these
-//! steps that is not done yet:
+//! A *guard* supervises the *instance* (the application's processes) on one machine, and sends a [`Report`] again and
+//! again. The leader's [`Scheduler`] compares it with the [`Application`], which is the state in the Raft log, and
+//! returns a [`Decision`]. `Change` commits one [`Step`] to the log, and then has the same report handled again. `Wait`
+//! leaves the node without a grant, and `Fence` is explained below.
+//!
+//! [`Scheduler::handle_standby_report`] stops at the first of these steps that is not done yet:
 //!
 //! 1. The guard has the approved *definition*, which describes what the guards run, and the same options as the log.
 //! 2. The log *lists* the guard as able to run the application, or does not list one that is shutting down.
@@ -14,6 +17,9 @@
 //! Steps 3 and 5 let the node write, so an earlier instance there must be unable to. The node therefore first *fences*
 //! the files that are open in the application's directory, which makes their handles unusable for writing. It confirms
 //! that in its next report, with the id of the first transaction that cannot stem from those handles.
+//!
+//! Most applications run on one machine at a time, and have one `application.grant`. An application that runs on every
+//! machine has `application.instances` instead, with a grant for each machine.
 
 use std::time::Duration;
 
@@ -111,7 +117,7 @@ impl Scheduler {
     }
 
     /// Whether this standby belongs on the log's list of guards. A machine with a *fault*, which is trouble with its
-    /// disk or with the floating IP address, does only as the last resort.
+    /// disk or with the application's floating IP address, is listed only as the last resort.
     fn should_be_listed(
         &self,
         now: Duration,
@@ -145,6 +151,7 @@ impl Scheduler {
         if application.grant.is_some() || !self.is_best_node(now, apps, name, *node) {
             return false;
         }
+        // A node on which the application has failed before may try again only after a pause.
         if application.failures_on(*node) > 0 {
             let time_without_grant = self.track_time_since_grant_change(now, name, application);
             if time_without_grant < backoff(application.failure_count()) {
@@ -187,7 +194,8 @@ impl Scheduler {
     ) -> Decision {
         let name = &report.name;
         let propose = |step| Decision::Change(step_change(name, application, step));
-        // After an update, rollback or restore, the new release is on *trial* until its first passed health check.
+        // An *operation* is an update, a rollback or a restore. Its result is on *trial* until it has passed its first
+        // health check.
         let trial = apps.operation(name).filter(|operation| operation.is_on_trial());
         if let Some(operation) = trial
             && let Some(step) = Self::step_before_trial_grant(application, operation, report)

@@ -1,8 +1,16 @@
 //! Assembles the status of the embedded engine as far as this node knows it by itself, with the reasons why the node is
 //! not ready.
 //!
-//! The status has to come while the disk hangs. So all that may wait for the disk is collected on another thread, as
-//! [`LocalData`]. The *arbiter* is the part of the leader that hands out each database's write lock.
+//! [`EmbeddedEngine`] is the replication that is built into the daemon, as opposed to LiteFS. Its `context` has the
+//! node's core: `raft`, the list of members (`peers`), the `databases`, and the `arbiter`, which hands out their write
+//! locks on the leader. Its `services` are the rest, such as health checks and backups. Its `files` are the ordinary
+//! files of the mount, and are `None` with LiteFS, which borrows this type for the members and the settings.
+//!
+//! [`EmbeddedEngine::own_status`] builds the [`Status`] from the methods above it. It lists three kinds of reasons for
+//! not being ready: the cluster has no working leader, this node's disk or data are bad, or this node is behind.
+//!
+//! The status has to come even while the disk hangs. So all that may wait for the disk is collected as [`LocalData`],
+//! through `inspect`, which runs on another thread and fails instead of waiting for a hanging disk.
 
 use std::time::Duration;
 
@@ -28,7 +36,8 @@ const LACKS_COMMITTED: &str = "this node has heard of commits that it lacks, and
 struct LocalData {
     /// The databases that were damaged here, and have to be fetched from another node.
     lost_databases: Vec<DatabaseName>,
-    /// The databases whose files differ from what this node's own log says.
+    /// The databases whose files have transactions that this node's own log does not have. That can happen after the
+    /// cluster was restored from older copies.
     contradicting_databases: Vec<DatabaseName>,
     /// How long the oldest applied entry has been waiting to become visible.
     delay: Duration,
@@ -168,6 +177,7 @@ impl EmbeddedEngine {
         } else if leading && !quorum.ok {
             not_ready.push("no quorum answers".to_owned());
         }
+        // No quorum has been seen for a while, which may be because this node refuses all candidates.
         if quorum.age_ms.is_some_and(|age| age >= LAG_MAX_MS) && self.context.raft.lacks_committed()
         {
             not_ready.push(LACKS_COMMITTED.to_owned());
@@ -197,6 +207,7 @@ impl EmbeddedEngine {
         if catch_up_failures.iter().any(|failure| failure.node == self.name) {
             not_ready.push("this node cannot catch up; litefs-py status says why".to_owned());
         }
+        // Readers see an entry only some time after it is applied, so that delay counts as lag too.
         let lag = self.context.group.lag().map(|lag| lag.max(local.delay));
         let lag_ms = lag.map(|lag| u64::try_from(lag.as_millis()).unwrap_or(u64::MAX));
         if !leading && let Some(behind @ LAG_MAX_MS..) = lag_ms {
