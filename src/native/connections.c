@@ -15,6 +15,21 @@
  *   PRAGMA litefs_group_commit = off         Ends the promise.
  *
  * The last three fail with an I/O error if the transaction has seen a commit that was refused and withdrawn.
+ *
+ * A member's commit goes through these steps:
+ *
+ * 1. `lock_to_write` takes the write lock, and sets WRITER_AWAITS_VERDICT.
+ * 2. SQLite writes its frames. If the daemon puts the commit into a group, it sets HAS_GROUP, and answers before the verdict.
+ * 3. `unlock_after_writing` releases the lock, wakes the next writer, and then waits. It stores the result in `verdict`.
+ * 4. SQLite calls `own_control` to finish the commit, which returns a refusal as the error of COMMIT.
+ *
+ * `index` is always the mapped wal-index, as 32-bit words. This file uses three of them:
+ *
+ *   CHANGE_WORD      SQLite's count of commits.
+ *   LAST_FRAME_WORD  SQLite's number of the WAL's last frame.
+ *   GROUP_WORD       The two flags above, in a word that SQLite leaves unused.
+ *
+ * A function `own_X` replaces SQLite's method X, and `next` leads to the original.
  */
 
 #include "library.h"
@@ -29,9 +44,10 @@ enum { SHM_LOCK = 2, SHM_EXCLUSIVE = 8, SHM_REGION_BYTES = 32768 };
 /* From linux/magic.h, which musl's headers lack. */
 enum { FUSE_SUPER_MAGIC = 0x65735546 };
 
-/* What a read of the WAL asks of the daemon, in the high bits of its offset (WalRead, src/commit/file_api.rs). PROVISIONAL
- * reads frames that have no verdict yet. The others wait for the verdict up to a frame: after a commit, before a query's rows are
- * seen, or after a write transaction without a commit. */
+/* What a read of the WAL asks of the daemon, in the high bits of its offset (WalRead, src/commit/file_api.rs). PROVISIONAL is a
+ * real read, which does not wait for a verdict as an ordinary one does. The other three read and change nothing. They wait for the
+ * verdict up to a frame, and are named for the occasion: after a commit, before a query's rows are seen, or after a write
+ * transaction without a commit. */
 enum request { PROVISIONAL = 1, COMMIT = 2, QUERY = 3, ROLLBACK = 4 };
 enum { REQUEST_SHIFT = 52 };
 
@@ -63,7 +79,7 @@ struct connection {
     struct sqlite_file *wal;
     /* The wal-index, from the first lock of a transaction to its end. */
     _Atomic uint32_t *index;
-    /* The wal-index's count of transactions in the connection's snapshot, and when it got the write lock. */
+    /* Two values of CHANGE_WORD, the count of commits: when its snapshot began, and when it got the write lock. */
     uint32_t snapshot_change, locked_change;
     /* Whether its program has made the promise, and whether it holds the write lock. */
     bool is_member, is_writing;
@@ -105,8 +121,9 @@ static int own_wal_read(struct sqlite_file *file, void *bytes, int len, int64_t 
     int64_t provisional = (int64_t)PROVISIONAL << REQUEST_SHIFT | offset;
     if (!has_group(connection)) return read(file, bytes, len, offset);
     if (connection->is_writing) return read(file, bytes, len, provisional);
-    /* The next writer reads the first page before it locks (btreeBeginTrans, btree.c), and all others would wait with it. A group
-     * changes nothing but the counters of that page. */
+    /* An ordinary read of a group's frame blocks until the verdict. But SQLite reads the database's first page before it locks
+     * (btreeBeginTrans, btree.c), so the next writer would block here, and the whole queue behind it. It may therefore read that
+     * page provisionally, which HEADER identifies. That is safe, because a group changes nothing but the page's counters. */
     static const char HEADER[] = "SQLite format 3";
     if (is_next_writer(connection->index) && len >= (int)sizeof HEADER && read(file, bytes, len, provisional) == SQLITE_OK &&
         memcmp(bytes, HEADER, sizeof HEADER) == 0) {
@@ -116,7 +133,8 @@ static int own_wal_read(struct sqlite_file *file, void *bytes, int len, int64_t 
     return read(file, bytes, len, offset);
 }
 
-/* Takes the write lock when the queue allows that. A member tells the daemon that it will wait for its verdict by itself. */
+/* Takes the write lock when the queue allows that. `take_turn` asks the queue, and `give_up_turn` lets the next waiter try if the
+ * lock itself is then busy. A member tells the daemon that it will wait for its verdict by itself. */
 static int lock_to_write(struct sqlite_file *file, int flags) {
     struct connection *connection = connection_of(file);
     _Atomic uint32_t *index = connection->index;
@@ -130,6 +148,8 @@ static int lock_to_write(struct sqlite_file *file, int flags) {
         connection->locked_change = index[CHANGE_WORD];
         if (connection->is_member && connection->wal) index[GROUP_WORD] |= WRITER_AWAITS_VERDICT;
     } else if (connection->has_provisional_header) {
+        /* It has not become the writer, so it makes up for the wait that `own_wal_read` has skipped. The attempt fails with
+         * `result` whatever the verdict is. */
         await_verdict(connection, ROLLBACK, index[LAST_FRAME_WORD]);
     }
     connection->has_provisional_header = false;
@@ -142,6 +162,7 @@ static int unlock_after_writing(struct sqlite_file *file, int flags) {
     _Atomic uint32_t *index = connection->index;
     bool must_wait = has_group(connection);
     bool has_committed = index[CHANGE_WORD] != connection->locked_change;
+    /* Another commit came between its snapshot and its lock, so SQLite could not use the lock (SQLITE_BUSY_SNAPSHOT). */
     bool was_outdated = !has_committed && connection->locked_change != connection->snapshot_change;
     uint32_t last_frame = index[LAST_FRAME_WORD];
     if (has_committed) connection->snapshot_change = index[CHANGE_WORD];
@@ -161,6 +182,7 @@ static int own_shm_lock(struct sqlite_file *file, int byte, int count, int flags
         if (is_write_lock && connection->is_writing) return unlock_after_writing(file, flags);
         return connection->next->shm_lock(file, byte, count, flags);
     }
+    /* A new attempt begins, so the queue forgets why this thread's last one failed. That has nothing to do with verdicts. */
     forget_refusal();
     void *region = NULL;
     /* This fails for a wal-index that the program may only read. */
@@ -199,6 +221,7 @@ static int own_control(struct sqlite_file *file, int operation, void *argument) 
         connection->verdict = SQLITE_OK;
         return verdict;
     }
+    /* For a pragma, words[1] is its name, and words[2] its value or NULL. */
     char **words = argument;
     if (operation == FCNTL_PRAGMA && strcmp(words[1], "litefs_group_commit") == 0 && words[2]) {
         /* Success is reported as SQLITE_NOTFOUND. After SQLITE_OK, the statement would have a column without a name
@@ -259,7 +282,8 @@ static int own_open(struct vfs *vfs, const char *path, struct sqlite_file *file,
 }
 
 void wrap_connections(struct vfs *vfs, vfs_find_call *find, struct sqlite_file *(*database_file_object)(const char *)) {
-    /* This serves one copy of SQLite, and only if no other copy of the library does. "unix-none" still has the original xOpen. */
+    /* This serves one copy of SQLite, and only if no other copy of the library does. Nobody wraps the VFS "unix-none", so if its
+     * xOpen differs from that of `vfs`, then `vfs` is wrapped already. */
     struct vfs *unchanged = find("unix-none");
     if (next_open || !unchanged || unchanged->open != vfs->open) return;
     next_open = vfs->open;

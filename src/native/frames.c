@@ -1,13 +1,22 @@
 /* Gathers SQLite's writes of WAL frames in a buffer, because each write to the FUSE mount costs a round trip to its *daemon*.
  *
- * SQLite writes each frame of the WAL with two calls, for its header and its page, in an order that depends on its version and
- * on the frame (walWriteOneFrame, wal.c). During a *hold*, the time for which it has the write lock, this file gathers frames that
- * follow each other, and sends them with one call. One transaction of the process gathers at a time. Others write directly.
+ * A frame has two *parts*, a header and a page, which SQLite writes with one call each. Their order depends on its version and on
+ * the frame (walWriteOneFrame, wal.c). During a *hold*, the time for which it has the write lock, this file copies consecutive
+ * frames into a buffer, the *batch*, and sends them with one call. One transaction of the process gathers at a time. Others write
+ * directly.
  *
- * The daemon replicates a transaction when it gets the commit frame. So no call that may complete a commit frame returns before
- * the daemon has answered it, and all before it. Each frame is judged by itself, and is gathered only when the transaction writes
- * it for the first time, because its other part must then be still to come. Any other write first sends what is gathered. Only a
- * rollback leaves frames unsent.
+ * The daemon replicates a transaction when it gets the commit frame, whose header marks it as such. So the call that completes a
+ * commit frame must send the batch, and wait for the answer. With header and then page, that call is the page's. With page and
+ * then header, it is the header's. The first part of a new frame can always wait, because the second is still to come. A write to
+ * an earlier frame cannot, because no other call need follow it. Only a rollback leaves frames unsent.
+ *
+ * The batch goes through these states:
+ *
+ *   State          Fields            Entered by
+ *   unused         index == 0        `end_hold`, when the write lock is released
+ *   whole frames   half == NO_PART   `begin_batch`, `complete_frame` or `send_batch`; the last one also empties the buffer
+ *   half a frame   half != NO_PART   the first part of a new frame, which becomes `furthest_frame`
+ *   stopped        wal == 0          sending a commit frame's header, or a write that is no part; the rest goes directly
  *
  * # Rules
  *
@@ -18,12 +27,13 @@
 
 #include "library.h"
 
+/* HEADER_BYTES is the size of a frame's header, and WAL_HEADER_BYTES that of the file's. */
 enum { WAL_HEADER_BYTES = 32, HEADER_BYTES = 24, PAGE_BYTES_MIN = 512, PAGE_BYTES_MAX = 65536, BUFFER_BYTES = 256 << 10 };
 
 /* Which part of a frame a write is. NO_PART is any other write. */
 enum part { NO_PART, HEADER, PAGE };
 
-/* The *batch* of gathered frames. Descriptors are stored plus one, so that 0 is none. */
+/* The batch. Its first four fields are file descriptors, stored plus one so that 0 is none. */
 static struct {
     /* The wal-index whose write lock was taken last, until a frame is written. */
     _Atomic int newest_hold;
@@ -49,10 +59,12 @@ void begin_frames(void) {
     batch = process_memory(sizeof *batch);
 }
 
+/* Notes that the write lock of this wal-index was taken, so that its first frame may begin a batch. */
 void begin_hold(int index_fd) {
     if (batch) batch->newest_hold = index_fd + 1;
 }
 
+/* Ends the batch of this wal-index, and discards what is unsent. Returns whether its transaction has committed. */
 bool end_hold(int index_fd) {
     if (!batch) return false;
     atomic_compare_exchange_strong(&batch->newest_hold, &(int){index_fd + 1}, 0);
@@ -78,7 +90,10 @@ static bool begin_batch(int fd, enum part part, off_t offset) {
     bool is_wal = is_wal_of(fd, index - 1);
     /* A temporary file may be written before the first frame. */
     if (!is_wal && part == NO_PART) return false;
+    /* Each hold has one chance, which is used up here even if the frame belongs to another database. A batch that began later
+     * would not know which frames the transaction has already written. */
     if (!atomic_compare_exchange_strong(&batch->newest_hold, &(int){index}, 0)) return false;
+    /* Claim the buffer, unless another transaction has it. */
     if (!is_wal || !atomic_compare_exchange_strong(&batch->index, &(int){0}, index)) return false;
     batch->error = 0;
     batch->page_bytes = 0;
@@ -107,9 +122,11 @@ static bool is_commit(const unsigned char *header) {
     return header[4] | header[5] | header[6] | header[7];
 }
 
-/* Sends and empties the buffer, without the header that the last frame may still lack. Returns false if a send has failed.
- * Once the daemon has the header of a commit frame, any write may be the last. So nothing is gathered after that. */
+/* Sends and empties the buffer. Returns false if a send has failed. If the last frame has only its page, the buffer has a hole
+ * where its header belongs, which is skipped. Once the daemon has the header of a commit frame, any write may be the last. So
+ * this stops the gathering then. */
 static bool send_batch(int fd) {
+    /* Where the last frame begins in the buffer. */
     size_t last = batch->len ? batch->furthest_frame - batch->offset : 0;
     bool lacks_header = batch->half == PAGE;
     bool has_commit = batch->len && !lacks_header && is_commit(batch->bytes + last);
@@ -122,6 +139,7 @@ static bool send_batch(int fd) {
     return !batch->error;
 }
 
+/* These two send the batch if a sync, or a read up to the offset `end`, needs it. They return false on failure. */
 bool send_before_sync(int fd) {
     return !is_gathering(fd) || send_batch(fd);
 }
@@ -131,6 +149,7 @@ bool send_before_read(int fd, off_t end) {
     return !is_gathering(fd) || end <= batch->offset || send_batch(fd);
 }
 
+/* Whether a sync of this WAL can be skipped, because the daemon has answered its commit frame only once a quorum had it. */
 bool is_committed_wal(int fd) {
     return batch && fd >= 0 && batch->committed_wal == fd + 1 && !needs_syncs(batch->index - 1);
 }
@@ -163,22 +182,28 @@ static bool complete_frame(int fd) {
     return true;
 }
 
+/* Replaces pwrite. A write of the gathering transaction is one of three cases:
+ *
+ * 1. The second part of the last frame. It is gathered, and may cause the batch to be sent.
+ * 2. The first part of a new frame. It is gathered.
+ * 3. Anything else, such as a page that is written again. The batch is sent, and then the write. */
 ssize_t write_or_gather(int fd, const unsigned char *bytes, size_t len, off_t offset) {
     if (!is_gathering(fd) && !begin_batch(fd, part_of(len, offset, 0), offset)) return next_pwrite(fd, bytes, len, offset);
 
     enum part part = part_of(len, offset, batch->page_bytes);
     if (part == PAGE) batch->page_bytes = len;
     off_t frame = part == PAGE ? offset - HEADER_BYTES : offset;
-    /* The write is the other half of the last frame. */
+    /* Case 1. */
     if (part != NO_PART && batch->half != NO_PART && part != batch->half && frame == batch->furthest_frame) {
         gather(bytes, len, offset);
         return complete_frame(fd) ? (ssize_t)len : -1;
     }
 
-    /* The write begins a new frame. If that does not follow the batch directly, the batch is sent first. */
+    /* The batch is sent first, unless this is a new frame that follows it directly. */
     bool is_new = part != NO_PART && frame > batch->furthest_frame;
     bool follows = is_new && batch->len && batch->half == NO_PART && frame == batch->offset + (off_t)batch->len;
     if (!follows && !send_batch(fd)) return -1;
+    /* Case 2, unless `send_batch` has just stopped the gathering. */
     if (is_new && is_gathering(fd)) {
         if (!follows) batch->offset = frame;
         batch->furthest_frame = frame;
@@ -186,7 +211,7 @@ ssize_t write_or_gather(int fd, const unsigned char *bytes, size_t len, off_t of
         gather(bytes, len, offset);
         return len;
     }
-    /* A write of another shape may hold a part of a commit frame's header too, so gathering ends. */
+    /* Case 3. Gathering stops at the header of a commit frame, and at a write of another shape, which may hold a part of one. */
     if (part == NO_PART || (part == HEADER && is_commit(bytes))) batch->wal = 0;
     return next_pwrite(fd, bytes, len, offset);
 }

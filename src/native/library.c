@@ -6,8 +6,12 @@
  * case, connections.c also lets writers queue, and lets their commits share a sync. LITEFS_PY_NATIVE=0 turns the library off,
  * and LITEFS_PY_NATIVE=reads leaves only the cache of read locks on.
  *
- * It is linked with no C library, so the same file loads with glibc and with musl. Its system calls take no mutex and
- * call no malloc, because programs make them in signal handlers and after vfork.
+ * It is not linked against a particular C library, but uses that of the program, so the same file loads with glibc and with musl.
+ * Its replacements of system calls take no mutex and call no malloc, because programs make those calls in signal handlers and
+ * after vfork.
+ *
+ * For a replaced function X, `own_X` is the replacement, and `found_X` points to the original. `next_X` calls the original, or the
+ * kernel if none was found.
  */
 
 #include "library.h"
@@ -44,6 +48,7 @@ ssize_t next_pwrite(int fd, const void *bytes, size_t len, off_t offset) {
     return found_pwrite ? found_pwrite(fd, bytes, len, offset) : syscall(SYS_pwrite64, fd, bytes, len, offset);
 }
 
+/* Allocates memory that a child of fork finds zeroed, because the child has none of its parent's locks. Returns NULL on failure. */
 void *process_memory(size_t len) {
     void *memory = mmap(NULL, len, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     return memory != MAP_FAILED && madvise(memory, len, MADV_WIPEONFORK) == 0 ? memory : NULL;
@@ -73,11 +78,16 @@ static int own_fcntl(int fd, int command, ...) {
     if (!is_on || !is_lock || fd < 0 || fd >= DESCRIPTORS_MAX) return next_fcntl(fd, command, lock);
 
     int before = errno;
+    /* A new attempt begins, so the writers' queue forgets why this thread's last one failed. */
     if (lock->l_type != F_UNLCK) forget_refusal();
+    /* WRITE is the offset of the write lock's byte in the wal-index. */
     bool is_write_lock = lock->l_start == WRITE && lock->l_len == 1;
+    /* Any operation on the write lock ends the previous hold. After a commit, the lock may stay in the cache without an unlock. */
     bool has_committed = is_write_lock && end_hold(fd);
     if (is_write_lock && lock->l_type == F_UNLCK && keep_write_lock(fd, has_committed)) return 0;
+    /* A hold begins only on a wal-index that has a lock cache, and so is on a mount. */
     bool begins_hold = is_write_lock && lock->l_type == F_WRLCK && ask_for_cache(fd);
+    /* Take the write lock from the cache if it is there. Everything else goes to `set_lock`. */
     if (!(begins_hold && take_write_lock(fd)) && set_lock(fd, command, lock) != 0) return -1;
     if (begins_hold) begin_hold(fd);
     errno = before;
@@ -94,7 +104,7 @@ static ssize_t own_pwrite(int fd, const void *bytes, size_t len, off_t offset) {
 }
 
 /* SQLite calls these two directly, not through its table of system calls (full_fsync, os_unix.c). So only LD_PRELOAD
- * replaces them. */
+ * replaces them. `is_committed_wal` says that a quorum has synced the transaction already. */
 static int own_fsync(int fd) {
     if (is_committed_wal(fd)) return 0;
     if (!send_before_sync(fd)) return -1;

@@ -7,6 +7,20 @@
  * (src/logic/locks/cached.rs is the daemon's side). The write lock stays in the same way, but only after a commit, and
  * only if the daemon has offered that.
  *
+ * A lock's word changes like this:
+ *
+ *   ABSENT -> HELD   The daemon, when it grants a real request.
+ *   HELD -> IDLE     This file, in place of an unlock.
+ *   IDLE -> HELD     This file, in place of a request.
+ *   HELD -> ABSENT   The daemon, when it wants the lock back. SQLite's unlock is then a real request. Also this file, for a write
+ *                    lock without a commit.
+ *   IDLE -> ABSENT   The daemon, when it takes the lock away. It passes through a fourth state, which this file never matches.
+ *
+ * library.c calls `set_lock`, at the end of the file, for each lock, and `take_write_lock` and `keep_write_lock` for the write lock.
+ * The daemon also publishes facts in the cache, which `litefs_native_txid` and `needs_syncs` read.
+ *
+ * The wal-index has READERS read locks, one byte each from the offset READ0 on. SQLite locks the byte DMS when it opens the file.
+ *
  * # Rules
  *
  * - **A child inherits no lock cache.** A child process does not inherit a lock cache at fork. Without this, the child ends its
@@ -17,7 +31,8 @@
 
 #include "library.h"
 
-/* F_GETLK of this byte asks for a lock cache. Another protocol would ask with another byte. */
+/* F_GETLK of this byte asks the daemon for a lock cache. The offset also stands for the cache's layout, so an incompatible
+ * version would have to use another one. */
 #define ASK_BYTE (((off_t)1 << 40) + 1)
 
 /* A cache is asked for after this many read locks. A connection that reads less often gains nothing. */
@@ -35,7 +50,7 @@ struct lock_cache {
     /* The daemon has given this cache up. */
     _Atomic uint32_t has_ended;
     _Atomic uint32_t write_lock;
-    /* The write lock was taken from this cache, so the next write belongs to a new transaction. */
+    /* Tells the daemon that the write lock was taken from this cache, so the next write belongs to a new transaction. */
     _Atomic uint32_t writes_again;
     /* A commit may return before a quorum has it. */
     _Atomic uint32_t needs_syncs;
@@ -43,7 +58,8 @@ struct lock_cache {
     _Atomic uint32_t committed_txid, visible_txid;
 };
 
-/* The stages of a descriptor: it counts its locks, a thread is mapping or unmapping its cache, it has one, or it has got none. */
+/* The stages of a descriptor, as opposed to the states of a lock above. COUNTING counts its locks until a cache is worth asking
+ * for. In CHANGING, a thread is mapping or removing its cache. CACHING has a cache, and WITHOUT has asked and got none. */
 enum { COUNTING, CHANGING, CACHING, WITHOUT };
 
 /* What the library knows about one file descriptor of a wal-index. */
@@ -54,7 +70,7 @@ struct descriptor {
     _Atomic long granted_second;
     /* The hash of the file's path, from the request for a cache on, even if that has failed. */
     _Atomic uint64_t path_hash;
-    /* The address stays mapped for ever, so no thread can fault on it. */
+    /* `forget` puts plain memory at this address instead of unmapping it, so no thread can fault on it. */
     struct lock_cache *cache;
 };
 
@@ -78,7 +94,8 @@ static bool move_on(struct descriptor *descriptor, int from, int to) {
  * if there is no offer. */
 static int open_cache(int fd, char path[PATH_BYTES + NAME_BYTES]) {
     struct flock offer = {.l_type = F_RDLCK, .l_whence = SEEK_SET, .l_start = ASK_BYTE, .l_len = 1};
-    /* No real lock gives this answer: a read lock is not in the way of another. */
+    /* The daemon answers with F_RDLCK, and with the cache's id in l_start. No real lock gives this answer, because a read lock is
+     * not in the way of another. */
     if (next_fcntl(fd, F_GETLK, &offer) != 0 || offer.l_type != F_RDLCK) return -1;
 
     char *slash = strrchr(path, '/');
@@ -113,6 +130,7 @@ static uint64_t hash_of(const char *path) {
     return hash;
 }
 
+/* Asks the daemon for a lock cache, unless that was done. Returns whether the descriptor has one. */
 bool ask_for_cache(int fd) {
     struct descriptor *descriptor = &descriptors->of[fd];
     if (move_on(descriptor, COUNTING, CHANGING)) {
@@ -142,7 +160,8 @@ uint32_t litefs_native_txid(const char *index_path, bool must_be_visible) {
     }
     if (!found) return 0;
     if (!must_be_visible) return found->cache->committed_txid;
-    /* If this daemon has died, the next one may show less for a while. */
+    /* If this daemon has died, the next one may show less for a while than this cache says. So the number counts only if the
+     * daemon has granted a lock in this second, and so was alive just now. */
     return found->granted_second == present_second() ? found->cache->visible_txid : 0;
 }
 
@@ -191,21 +210,26 @@ static bool turn_write_lock(int fd, uint32_t from, uint32_t to) {
     return descriptor->stage == CACHING && atomic_compare_exchange_strong(&descriptor->cache->write_lock, &from, to);
 }
 
+/* Takes the write lock if it is idle in the cache. Returns true if it has, so that the daemon needs no request. */
 bool take_write_lock(int fd) {
     if (!turn_write_lock(fd, IDLE, HELD)) return false;
     descriptors->of[fd].cache->writes_again = 1;
     return true;
 }
 
+/* Releases the write lock in the cache. After a commit it stays there as idle, and the result is true: the caller skips the real
+ * unlock. Without a commit, or if the daemon wants the lock back, the result is false. */
 bool keep_write_lock(int fd, bool has_committed) {
     return turn_write_lock(fd, HELD, has_committed ? IDLE : ABSENT) && has_committed;
 }
 
+/* Whether a sync of the WAL has to reach the daemon. In doubt, it has. */
 bool needs_syncs(int fd) {
     struct descriptor *descriptor = &descriptors->of[fd];
     return descriptor->stage != CACHING || descriptor->cache->has_ended || descriptor->cache->needs_syncs;
 }
 
+/* Takes or releases a lock, and returns what fcntl does. Only read locks are served from the cache here. */
 int set_lock(int fd, int command, struct flock *lock) {
     struct descriptor *descriptor = &descriptors->of[fd];
     if (lock->l_len == 1 && lock->l_start >= READ0 && lock->l_start < READ0 + READERS) {

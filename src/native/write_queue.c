@@ -8,6 +8,14 @@
  * The futex is the *queue word*, a word of the wal-index that SQLite does not use. It decides only whose *turn* it is to ask for
  * the real lock. It has a deadline, so a process that dies delays the others only briefly.
  *
+ * SQLite's retry loop drives the steps, and the thread's `waiter` carries the state from one to the next:
+ *
+ * 1. `take_turn` finds the word taken. It notes the cause QUEUED, and SQLite gets SQLITE_BUSY.
+ * 2. SQLite's busy handler sleeps. `own_sleep` sees the cause, and waits on the futex instead.
+ * 3. The holder unlocks and calls `end_turn`, whose `pass_turn` marks the word as reserved and wakes one waiter.
+ * 4. That waiter notes `has_reservation`. SQLite tries again, and `take_turn` now lets it through.
+ * 5. It asks for the real lock. If that is busy, `give_up_turn` notes the cause REFUSED, and it goes back to step 2.
+ *
  * This needs SQLite's VFS, because the threads of one process refuse each other without a system call (unixShmLock, os_unix.c).
  * It is therefore not active under LD_PRELOAD alone.
  */
@@ -20,8 +28,8 @@
 enum { FUTEX_WAIT_BITSET = 9, FUTEX_WAKE_BITSET = 10 };
 
 enum {
-    /* For how long the word says that the lock is taken. A waiter may also exceed its busy timeout by this, so that it keeps its
-     * place instead of trying again every few milliseconds. */
+    /* This has two uses. It is for how long the word says that the lock is taken. A waiter may also exceed its busy timeout by
+     * this, so that it keeps its place instead of trying again every few milliseconds. */
     HOLD_MS = 250,
     /* For how long the lock is reserved for a waiter that was woken. */
     RESERVATION_MS = 50,
@@ -35,9 +43,9 @@ enum { HAS_WAITERS = 1, IS_RESERVED = 2, FLAG_BITS = 2 };
 /* Why a thread is going to sleep. The values are the futex's bits, so that each kind can be woken alone. */
 enum cause {
     NO_CAUSE = 0,
-    /* It had the lock, but its snapshot was outdated, as after a wait for another node. It goes first. */
+    /* It had the lock, but its snapshot was outdated (SQLITE_BUSY_SNAPSHOT), as after a wait for another node. It goes first. */
     OUTDATED = 1,
-    /* The queue word has refused it. */
+    /* The queue word says that it is another thread's turn. */
     QUEUED = 2,
     /* The real lock was taken by a program outside the queue, or by another node. Possibly nobody will wake it. */
     REFUSED = 4,
@@ -47,14 +55,16 @@ enum cause {
 static _Thread_local struct {
     /* The queue word. A sleep passes this address only to the kernel, because the connection may have been closed. */
     _Atomic uint32_t *word;
-    /* The word's value for as long as there is a reason to wait, or 0 if there is none. */
+    /* The value that this thread has left in the word. The futex waits only while the word still has it. 0 means not to wait. */
     uint32_t seen;
     enum cause cause;
     /* It has slept since its last unlock, so it has a busy handler. */
     bool is_retrying;
-    /* Whether it is woken before the other waiters, and whether the lock is reserved for it. */
+    /* Whether it is woken before the other waiters, which keeps the rank of OUTDATED across attempts, and whether the lock is
+     * reserved for it. */
     bool goes_first, has_reservation;
-    /* The time that SQLite has counted towards the busy timeout, less the time that has really passed. */
+    /* The time that SQLite has counted towards the busy timeout, less the time that has really passed. SQLite adds up the sleeps
+     * that it asked for, so early wakes would use up the timeout too soon. Later sleeps make up for the difference. */
     int64_t unslept_us;
 } waiter;
 
@@ -74,6 +84,7 @@ static uint32_t deadline_in(int ms) {
 /* Whether the queue word has a deadline that has not passed. One that is too far ahead has wrapped around, or is from another time
  * namespace. */
 static bool is_taken(uint32_t word) {
+    /* The difference is the number of milliseconds that remain. After the deadline, it wraps around to a large number. */
     return word >> FLAG_BITS && (word - deadline_in(0)) >> FLAG_BITS <= HOLD_MS;
 }
 
@@ -100,10 +111,12 @@ static uint32_t pass_turn(_Atomic uint32_t *word, enum cause causes) {
     return 0;
 }
 
+/* Whether the lock of this wal-index is reserved for this thread, which is about to ask for it. */
 bool is_next_writer(_Atomic uint32_t *index) {
     return waiter.has_reservation && waiter.word == &index[QUEUE_WORD];
 }
 
+/* Call this before asking for the real lock. Returns whether the thread may. Otherwise its next sleep lasts until its turn. */
 bool take_turn(_Atomic uint32_t *index) {
     bool has_reservation = is_next_writer(index);
     waiter.has_reservation = false;
@@ -117,12 +130,14 @@ bool take_turn(_Atomic uint32_t *index) {
     }
 }
 
+/* Call this when the thread had its turn, but the real lock was busy. It lets a queued thread try, and prepares to wait. */
 void give_up_turn(_Atomic uint32_t *index) {
     pass_turn(&index[QUEUE_WORD], QUEUED);
     waiter.seen = atomic_fetch_or(&index[QUEUE_WORD], HAS_WAITERS) | HAS_WAITERS;
     waiter.cause = REFUSED;
 }
 
+/* Call this after releasing the real lock. It passes the turn on, unless this thread is about to retry with a new snapshot. */
 void end_turn(_Atomic uint32_t *index, bool was_outdated) {
     waiter.word = &index[QUEUE_WORD];
     /* SQLite asks again with a new snapshot if it has a busy handler. If the next waiter got the lock in between, this one might
@@ -134,6 +149,7 @@ void end_turn(_Atomic uint32_t *index, bool was_outdated) {
     waiter.goes_first = waiter.is_retrying = false;
 }
 
+/* Clears any cause when the thread asks for a lock, so that an unrelated sleep is not taken for a wait for the write lock. */
 void forget_refusal(void) {
     waiter.cause = NO_CAUSE;
 }
@@ -148,6 +164,8 @@ static int own_sleep(struct vfs *vfs, int microseconds) {
     waiter.is_retrying = true;
     waiter.goes_first = cause == OUTDATED;
     if (microseconds == FIRST_SLEEP_US) waiter.unslept_us = 0;
+    /* The wait may last as long as SQLite asks, plus what earlier sleeps fell short. A waiter that can count on being woken gets
+     * HOLD_MS more. */
     int64_t start = now_us();
     int64_t extra_us = waiter.unslept_us + (cause == REFUSED ? 0 : HOLD_MS * 1000);
     int64_t end = start + microseconds + (extra_us > 0 ? extra_us : 0);
@@ -155,7 +173,8 @@ static int own_sleep(struct vfs *vfs, int microseconds) {
     if (waiter.seen) {
         waiter.has_reservation = syscall(SYS_futex, waiter.word, FUTEX_WAIT_BITSET, waiter.seen, &until, NULL, cause) == 0;
     }
-    /* Another attempt has changed the word, which does not mean that the real lock is free. */
+    /* EAGAIN says that another attempt has changed the word. That does not mean that the real lock is free, so sleep the rest.
+     * With REFUSED, `seen` is never 0, so the futex call was made. */
     if (cause == REFUSED && !waiter.has_reservation && errno == EAGAIN) clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &until, NULL);
     waiter.unslept_us += microseconds - (now_us() - start);
     return microseconds;

@@ -1,4 +1,13 @@
-// What the buttons do. Each asks a question first; `run` gets the answers, and returns what to say.
+// What the buttons do. Each opens a dialog (`askQuestion`) for an action, which has:
+//
+// - `title` and `text`, the question.
+// - `fields()`, which returns the inputs.
+// - `run(answers, say)`, which returns the text for a success, or throws. `say` shows progress, and returns false once the
+//   dialog is closed.
+//
+// The page's scripts share their globals. `ask` and `askAsOperator` (api.js) are HTTP requests, and the latter offers a login.
+// `view` (views.js) has the node's last answers. `element`, `counted` and `isolated` are from text.js. `isolated` keeps a
+// right-to-left name from reordering the sentence around it.
 
 const input = (label, name, properties = {}) =>
   element("label", {}, label, element("input", { name, dir: "auto", autocomplete: "off", spellcheck: false, ...properties }));
@@ -19,7 +28,8 @@ const shellWord = (word) => (/^[\w.:/=@-]+$/.test(word) ? word : `'${word.replac
 
 const TIME_EXAMPLES = "10 minutes ago, or 2026-11-29 12:00 UTC";
 
-// Null if every node has a sound copy, and the copies agree.
+// Null if every node has a sound copy, and the copies agree. A position is a transaction id (`txid`) and a checksum, so two
+// positions with the same id differ only if the content does.
 function faultOf({ name, copies, has_difference }) {
   const sound = Object.values(copies).filter((copy) => copy.state === "sound");
   const isSameTransaction = (a, b) => a.incarnation === b.incarnation && txid(a) === txid(b);

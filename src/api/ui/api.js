@@ -4,6 +4,7 @@ const TOKEN_KEY = "litefs-py-token";
 const READ_TIMEOUT_MS = 12e3;
 const CHANGE_TIMEOUT_MS = 80e3;
 
+// A failed request. `code` is its HTTP status, or 0 if the node has not answered.
 class Refusal extends Error {
   constructor(code, message) {
     super(message);
@@ -11,7 +12,7 @@ class Refusal extends Error {
   }
 }
 
-// The node has no api.token_file if it answers 403, and takes a token of `litefs-py login` all the same.
+// 403 means that the node has no api.token_file. A token of `litefs-py login` still works there, so it counts like 401.
 const wantsToken = (error) => error.code === 401 || error.code === 403;
 
 const BAD_TOKEN = "This node does not accept that. A link works only on the node that made it, for 12 hours, and until " +
@@ -54,7 +55,8 @@ addEventListener("hashchange", checkLogin);
 
 const authorization = (token = sessionStorage.getItem(TOKEN_KEY)) => (token ? { authorization: `Bearer ${token}` } : {});
 
-// Paths are relative, so that the page works below a proxy's prefix. With a body it is a POST.
+// Paths are relative, so that the page works below a proxy's prefix. With a body it is a POST. A path in backup/ gets the long
+// timeout too, because the node has to read the backup target for it.
 async function ask(path, body, token = sessionStorage.getItem(TOKEN_KEY), method = body ? "POST" : "GET") {
   const response = await fetch(path, {
     method,
@@ -72,7 +74,7 @@ async function ask(path, body, token = sessionStorage.getItem(TOKEN_KEY), method
   throw refusal;
 }
 
-// Resolves to whether the operator has logged in.
+// Opens the login dialog, and resolves to whether the operator has logged in when it closes.
 function logIn() {
   const dialog = byId("login");
   if (!dialog.open) {
@@ -119,6 +121,7 @@ byId("log-out").addEventListener("click", logOut);
 
 // Call this when the node has answered. It repeats a logout that has failed, and notices a login that a restart has ended.
 function reviewLogin(wasSilent) {
+  // The error message stays on the page for as long as a logout is outstanding.
   if (byId("log-out-error").textContent) logOut();
   else if (wasSilent) checkLogin();
 }

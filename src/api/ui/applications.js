@@ -1,4 +1,11 @@
 // Shows a card for each application. A card lasts as long as its application, and with it the focus and what is open.
+//
+// A *guard* is the process that supervises an application on one machine, and `machines` has what each guard reports. `node` is
+// the active machine, and a *standby* is one that could take over. Only an application that runs on every machine has `instances`.
+//
+// The page's scripts share their globals. `view` has this node's last answers, and `reports()` those of all members (views.js).
+// From text.js, `part` finds a child by its data-part, `arrange` sets an element's children, and `isolated` keeps a right-to-left
+// name from reordering a sentence.
 
 const APPLICATION_TONES = { running: "good", stopped: "quiet", waiting: "bad", failed: "bad" };
 
@@ -9,6 +16,7 @@ const applicationNamed = (name) => view.status.applications.find((application) =
 
 // Null if the host or the port is unknown. Only a node with a guard on its machine knows the port.
 function linkOf({ name, node, options }) {
+  // The active node's status comes first, so that its port is preferred.
   const known = [view.status, ...reports().map((report) => report.status)]
     .sort((a, b) => (b.name === node) - (a.name === node))
     .flatMap((status) => status.applications ?? []);
@@ -29,6 +37,7 @@ function stateOf({ state, node }) {
   return isCurrent ? [state, APPLICATION_TONES[state] ?? "warn"] : [`unknown, was ${state}`, "warn"];
 }
 
+// Each is [text, next step, CSS class].
 function problemsOf({ name, failure, machines }) {
   const own = view.status.safety.problems.filter(({ application }) => application === name);
   const problems = own.map(({ level, text, next_step }) => [text.replace(`${name}: `, ""), next_step, level === "failing" ? "bad" : "warn"]);
@@ -116,9 +125,11 @@ function showCard(card, application) {
   const describe = ([member, one]) => `${named(member)} ${one.state}${one.is_outdated ? " another release" : ""}`;
   setText(part(card, "instances"), instances.map(describe).join(", ") || "none", instances.some(([, one]) => one.state === "failed") ? "bad" : "");
   part(card, "instances").parentElement.hidden = !application.instances;
-  // Each machine knows only of itself.
+  // `proven_on` has the machines on which the present definition has run steadily. Each machine knows that only of itself, so
+  // "no machine yet" needs the answers of all.
   const hasAllAnswers = application.guards.every((guard) => application.machines?.[guard]) && view.status.members.every((one) => one.reachable);
   setText(part(card, "proven"), application.proven_on?.join(", ") ?? (hasAllAnswers ? "no machine yet" : "unknown"));
+  // The applications that have to run on the same machine.
   const ties = new Set(Object.values(application.machines ?? {}).flatMap((findings) => findings.with));
   setText(part(card, "ties"), [...ties].join(", "));
   part(card, "ties").parentElement.hidden = !ties.size;

@@ -1,4 +1,6 @@
 // Browses the backup. The node lists a path with all that is below it, so going down needs no further request.
+//
+// In a request, `state` is the time or restore point to show. The element "backup-state" is the dialog's status line.
 
 const ENTRIES_PER_PAGE = 100;
 
@@ -6,7 +8,7 @@ const ENTRIES_PER_PAGE = 100;
 let listing = null;
 let shownPath = "";
 let entriesShown = ENTRIES_PER_PAGE;
-// Only the answer to the newest request counts.
+// The number of the newest request. Only the answer to that one counts.
 let listingsAsked = 0;
 
 const plainPath = (path) => path.split("/").filter((name) => name && name !== ".").join("/");
@@ -29,7 +31,7 @@ async function readBackup(path) {
   }
 }
 
-// The daily, weekly, monthly and named states, the newest first.
+// Fills the menu of restore points: the daily, weekly, monthly and named states, the newest first.
 function showKept(kept) {
   const option = ({ until_ms, names, damaged }) => {
     const value = new Date(until_ms).toISOString();
@@ -65,7 +67,9 @@ function entriesOfShownPath() {
   const found = new Map();
   const start = shownPath ? shownPath.length + 1 : 0;
   for (const entry of listing.entries) {
+    // Skip what is outside the shown path, and the shown directory itself.
     if (!isWithin(entry.path, shownPath) || (entry.kind === "folder" && [shownPath, "."].includes(entry.path))) continue;
+    // `path` is the direct child that is this entry or contains it. The entry's size is added to that child.
     const slash = entry.path.indexOf("/", start);
     const path = slash < 0 ? entry.path : entry.path.slice(0, slash);
     if (!found.has(path)) found.set(path, { ...(slash < 0 ? entry : { path, kind: "folder" }), bytes: 0 });
@@ -89,6 +93,7 @@ function showBackup(note, tone = "quiet") {
   const entries = listing ? entriesOfShownPath() : [];
   byId("backup-entries").replaceChildren(...entries.slice(0, entriesShown).map(entryRow));
   byId("backup-more").hidden = entries.length <= entriesShown;
+  // `listing.older` is the reason why the backup has only an older state.
   const older = listing?.older ? `. This is older than you asked for: ${listing.older}.` : "";
   setText(byId("backup-state"), note ?? `${counted(entries.length, "item")}, as of ${utc(listing.time_ms)}${older}`, older ? "bad" : tone);
 }

@@ -1,4 +1,7 @@
 // Shows an application's log: the journals of all members, merged by time. It asks only while the log is open.
+//
+// `place` is the log's <details> element. From text.js, `part` finds a child by its data-part, and `arrange` sets an element's
+// children. A *note* is a sentence beside the log that says why lines may be missing.
 
 const LOG_INTERVAL_MS = 2e3;
 const LOG_TAIL_LINES = 200;
@@ -34,7 +37,7 @@ async function hasLinesBefore(name, node, { first_cursor }) {
   return Boolean(first_cursor) && (await readPage(name, node, { before: first_cursor, lines: 1 })).lines.length > 0;
 }
 
-// Reads what is new on one member. Returns what keeps its lines from being shown, or null.
+// Reads what is new on one member. Returns a note, or null.
 async function readNewer(name, node, journal) {
   for (let count = 0; count < LOG_PAGES_AT_ONCE; count += 1) {
     const after = journal.cursor;
@@ -57,7 +60,8 @@ async function readEarlier(name, node, journal) {
   return null;
 }
 
-// Each journal keeps its last page, from which the others can be found again.
+// Drops the oldest pages until at most `linesMax` lines are left. Each journal keeps its last page, from which the others can be
+// found again. A journal's pages are in order of time, so the next page of the sorted list is the first one of its journal.
 function putAwayOldest(journals, linesMax) {
   const pages = journals.flatMap((journal) => journal.pages.slice(0, -1).map((page) => ({ journal, page })));
   let count = journals.flatMap(({ pages }) => pages).reduce((sum, { lines }) => sum + lines.length, 0);
@@ -68,7 +72,8 @@ function putAwayOldest(journals, linesMax) {
   }
 }
 
-// The lines of another member may go further back, and would then seem to be all that happened at that time.
+// Returns a journal's lines, after its `gap` row if earlier ones are not loaded. Without that row, the older lines of another
+// member would seem to be all that happened at that time.
 function linesOf({ pages, hasEarlier, gap }) {
   const lines = pages.flatMap((page) => page.lines);
   return hasEarlier ? [{ time_ms: lines[0].time_ms, row: gap }, ...lines] : lines;

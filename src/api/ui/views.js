@@ -1,4 +1,15 @@
-// Shows what the node has answered. `view` has its last answers: status, nodes, databases, incidents and restore.
+// Shows the panels of the status page, one `show…` function for each. main.js stores the node's last answers in `view`:
+//
+// - `status` is the cluster as this node sees it, with its `members`.
+// - `nodes` has what each member says of itself: a `report`, or an `error` if it has not answered. `reports()` lists the former.
+// - `databases` has the users' databases, and `tree` the internal one that stores directories and small files.
+// - `incidents` is the cluster's history, and `restore` the last restore that this node was asked for.
+//
+// A table's row is an array of cells, in the order of its `columns`. A cell is a text, null for a dash, or [text, tone]. A *tone*
+// is a CSS class such as "good", "warn" or "bad". A problem is [text, next step], with an optional tone as its third element.
+//
+// The page's scripts share their globals. text.js has `showTable`, the formatters, `resize`, which gives an element a number of
+// children, and `isolated`, which keeps a right-to-left name from reordering a sentence. `plainPath` and `isWithin` are in backup.js.
 
 const DATABASES_PER_PAGE = 50;
 // A backup or a webhook that is further behind is a problem.
@@ -7,18 +18,21 @@ const BEHIND_MAX_MS = 60e3;
 const DOCTOR_INTERVAL_MS = 60e3;
 
 let view = null;
+// When main.js has to call `showDoctor` again.
 let doctorDueMs = Infinity;
 let databasesShown = DATABASES_PER_PAGE;
 
 const reports = () => view.nodes.flatMap((node) => node.report ?? []);
 const webhooks = () => reports().flatMap((report) => report.status.webhooks);
+// A position is a hexadecimal transaction id, a separator and a checksum. `parseInt` stops at the separator.
 const txid = (database) => parseInt(database.position, 16);
 const bytes = (database) => database.pages * database.page_size;
 
 // What an operator has to remember, although it is no problem. Each is [text, next step], as a problem is.
 const findWarnings = () => view.status.drained.map((node) => [`${node} is drained, and runs no applications`, `litefs-py app undrain ${node} ends that`]);
 
-// The node takes some seconds to give up a member that is frozen. One that has not answered the page is not known to be fine.
+// Returns [level, problems]. The node takes some seconds to give up a member that is frozen, so a member that has not answered
+// the page is added as a problem, and makes a safe level unknown.
 function safetyOf({ level, problems }) {
   const isNamed = ({ name }) => problems.some(({ subject }) => subject === name);
   const silent = view.nodes.filter((node) => node.error && !isNamed(node));
@@ -26,7 +40,7 @@ function safetyOf({ level, problems }) {
   return [level === "safe" && silent.length ? "unknown" : level, [...problems.map(({ text, next_step }) => [text, next_step]), ...more]];
 }
 
-// Each is [text, next step, class].
+// Each problem is [text, next step, tone].
 function showProblems(list, problems) {
   resize(list, problems.length, () => element("li", {}, element("span"), element("small"))).forEach((item, at) => {
     const [text, nextStep, tone = ""] = problems[at];
@@ -52,6 +66,7 @@ function showVerdict() {
 }
 
 function showMembers() {
+  // "bad" if the cluster reports a problem of this kind for the member.
   const toneOf = (kind, name) => (view.status.safety.problems.some((one) => one.kind === kind && one.subject === name) ? "bad" : "");
   const certificate = (seconds, name) => {
     const left = seconds * 1e3 - Date.now();
@@ -70,13 +85,19 @@ function showMembers() {
     const { waiting } = member;
     const role = member.role === "voter" ? "follower" : member.role;
     return [
+      // Name, Role, State, Address
       member.name, waiting ? [`${role}; its ${waiting.change} waits: ${waiting.why}`, "warn"] : role, state, member.address,
+      // Lag
       status?.lag_ms == null ? null : duration(status.lag_ms),
+      // Version, Up for
       status?.version, status && duration(status.uptime_seconds * 1e3),
+      // Free disk
       [disk, toneOf("disk_low", member.name)],
+      // Certificate, CA
       certificate(report?.certificates_expire_seconds.node, member.name), certificate(report?.certificates_expire_seconds.ca, member.name),
     ];
   });
+  // The witness only lends its vote to a cluster of two nodes. It has no name, and none of the six columns after the address.
   const { witness } = view.status;
   if (witness) {
     const state =
@@ -91,10 +112,11 @@ function showMembers() {
   showTable("members", columns, rows);
 }
 
-// Only the leader knows who waits, and only a writer's node knows the program.
+// Adds what all members report about write locks. Only the leader knows who waits, and only a writer's node knows the program.
 function withLocks(databases) {
   const all = new Map(databases.map((database) => [database.name, { ...database }]));
   for (const locked of reports().flatMap((report) => report.locked)) {
+    // The lock of a database that is not in the list is discarded.
     const database = all.get(locked.name) ?? {};
     database.write_lock ??= locked.write_lock;
     database.writer ??= locked.writer;
@@ -156,6 +178,7 @@ function showRestores() {
   if (view.restore && !view.restore.restored) {
     const { request, began_ms, failure } = view.restore;
     const path = plainPath(request.new_name ?? request.database);
+    // A failure is hidden once a later restore has covered its path.
     const isRedone = restores.some(({ subject, since_ms }) => since_ms > began_ms && isWithin(path, plainPath(subject)));
     if (!failure || !isRedone) lines.push(`${utc(began_ms)}: ${describeRestore(view.restore)}`);
   }
@@ -163,6 +186,7 @@ function showRestores() {
   byId("last-restore").hidden = !lines.length;
 }
 
+// Shows the backup targets and the webhooks, whose states have the same form.
 function showTargets() {
   const state = ({ failure, behind_ms }) =>
     failure ? [failure, "bad"] : behind_ms > 2e3 ? [`${duration(behind_ms)} behind`, "warn"] : ["up to date", "good"];
@@ -176,6 +200,7 @@ function showTargets() {
   showTable("webhooks", ["URL", "State"], webhooks().map((one) => [one.url, state(one)]));
 }
 
+// Shows the data that nodes have set aside because it diverged from the cluster's. `set_aside` is the time, in seconds.
 function showDiverged() {
   const rows = reports().flatMap(({ status, diverged }) => diverged.map((one) => [
     status.name, [one.id, "code"], utc(one.set_aside * 1e3),
@@ -184,7 +209,7 @@ function showDiverged() {
   showTable("diverged", ["Node", "Id", "When", "Databases", "Size", "Why"], rows, "Nothing was set aside.");
 }
 
-// The checks that pass are folded away.
+// Asks the node to check its machine, as `litefs-py doctor` does. The checks that pass are folded away.
 async function showDoctor() {
   const tones = { wrong: "bad", warning: "warn", fine: "good" };
   const rank = (check) => Object.keys(tones).indexOf(check.state);

@@ -1,10 +1,17 @@
 """System checks, under a tag of their own: `manage.py check --tag litefs`.
 
+A node replicates with one of two *engines*: the embedded one or LiteFS. The *backend* is our
+database backend, which Django's setting ENGINE names (`engines.OURS`). It puts a relative NAME on
+the mount, so such a name counts as being there only with that backend.
+
+`check_settings` returns a list of errors, so `if check_settings()` means that the settings are
+invalid. The other checks then report nothing.
+
 | id | |
 |---|---|
 | litefs.E001 | a wrong setting |
 | litefs.E002 | a database that is not on the mount |
-| litefs.E003 | options that contradict the engine |
+| litefs.E003 | options that contradict the backend |
 | litefs.E004 | a database in a directory, with LiteFS as the engine |
 | litefs.E005 | uploads on the mount, with LiteFS as the engine |
 | litefs.W001 | a busy timeout that is shorter than a failover |
@@ -73,7 +80,8 @@ def _check_database(alias: str, database: dict[str, Any]) -> list[CheckMessage]:
     name = str(database.get("NAME", ""))
     where = f"DATABASES[{alias!r}]"
     path = Path(name)
-    # DEV has a mount in its own directory. It is not looked up here, because that would start the node.
+    # With LITEFS["DEV"], a development node has its mount in a directory of its own. That is not
+    # looked up here, because `conf.mount()` would start the node.
     on_mount = conf.relative_name(name) or conf.name_within(conf.litefs().mount, path)
     elsewhere = path.parent != Path(".") and not on_mount
     if conf.litefs().enabled and elsewhere and ":memory:" not in name and "mode=memory" not in name:
@@ -117,6 +125,7 @@ def check_engine(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
 
 
 def _name_on_mount(database: dict[str, Any]) -> str | None:
+    """Returns the database's path relative to the configured mount, or None if it is elsewhere."""
     name = str(database.get("NAME", ""))
     relative = conf.relative_name(name) if database.get("ENGINE") == engines.OURS else None
     return relative or conf.name_within(conf.litefs().mount, Path(name))
@@ -197,6 +206,7 @@ def check_uploads(app_configs: Any = None, **_: Any) -> list[CheckMessage]:
 
 
 def _is_replicated(database: dict[str, Any], mount: Path) -> bool:
+    """Whether a database of any backend is a file on the mount, even if NAME is a `file:` URI."""
     name = str(database.get("NAME") or ":memory:")
     if name == ":memory:" or "mode=memory" in name:
         return False

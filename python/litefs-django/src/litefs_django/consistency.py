@@ -1,11 +1,16 @@
 """Explicit barriers and read-your-writes. Each works as a decorator or a context manager, sync or async.
 
+A *barrier* waits until this node shows all that any node has committed. A *token* maps database
+names to transaction ids, and a node has reached it when it shows those transactions.
+
 @barrier                        with barrier():          async with barrier(timeout=2):
 def report(request): …              …                        …
 
 with read_your_writes(token) as seen:   # waits until this node has reached the token
     …
 str(seen.token)                         # also covers the writes of the block, as text for the next job
+
+`idempotent` is only a decorator. It tells the middleware that a view may run twice.
 """
 
 from __future__ import annotations
@@ -40,7 +45,7 @@ class _Scope:
         pass
 
     def again(self) -> _Scope:
-        """Returns the scope for one call of the decorated function."""
+        """Returns the scope for one call of the decorated function. One with state is copied."""
         return self
 
     def __enter__(self) -> Self:
@@ -109,6 +114,7 @@ class ReadYourWrites(_Scope):
     def __init__(self, token: Mapping[str, int] | str | None, timeout: float) -> None:
         self.token = Token(token)
         self.timeout = timeout
+        # The context manager that tracks the block's writes, and the databases that it has seen.
         self._watch: Any = None
         self._names: set[str] = set()
 
@@ -149,9 +155,10 @@ def read_your_writes(
 def idempotent(view: F) -> F:
     """Marks a view as safe to run twice with the same request.
 
-    A failure of the cluster then gives 503 instead of an error page even if the request has or may have committed,
-    so that a load balancer tries another node. A GET that loses the race for its first write runs again with the write
-    lock, and one that writes on a replica of LiteFS is forwarded.
+    A failure of the cluster then gives 503 instead of an error page even if the request has or may
+    have committed, so that a load balancer tries another node. A GET begins without the write lock.
+    If another transaction changes what it has read before its first write, it runs again with the
+    lock. A GET that writes on a replica of LiteFS is forwarded.
     """
     view.litefs_idempotent = True  # type: ignore[attr-defined]
     return view

@@ -1,4 +1,13 @@
-"""With `engine: litefs`, a replica forwards requests that write to the primary's application."""
+"""With `engine: litefs`, a replica forwards requests that write to the primary's application.
+
+This module adapts Django's requests to `litefs_py.framework.forwarding`, which is what the name
+`forwarding` means below. The middleware calls:
+
+1. `is_of_concern`, to learn whether the request needs the primary.
+2. `before` ahead of the view, or `after` when the view has failed. They return a decision, `step`:
+   `Forward`, or an `Answer`, which is the middleware's own refusal.
+3. `do`, which carries the decision out. The primary's response comes back as `Forwarded`.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +47,7 @@ class Forwarded(StreamingHttpResponse):
 
 
 def is_of_concern(request: HttpRequest) -> bool:
-    """Returns whether a replica has to call `before` for this request instead of simply serving it."""
+    """Whether the request is expected to write, and a replica would forward or refuse it."""
     return rules().concern(_method(request), _path(request))
 
 
@@ -141,19 +150,24 @@ async def _awaited(pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
 
 
 def _outgoing(request: HttpRequest, step: Forward) -> tuple[forwarding.Outgoing, Iterator[bytes]]:
+    """Returns the request for the primary, and the pieces of its body."""
     headers = _headers(request)
+    # None means a chunked body, which is read until it ends.
     length = forwarding.announced(headers, endless=True) if step.body else 0
     pieces = forwarding.pieces(request, length)
     if length is None:
-        # Under WSGI, Django provides no body if its length is unknown.
+        # Under WSGI, Django provides no body if its length is unknown. So read the first piece to
+        # see whether there is one, and put it back.
         first = next(pieces, b"")
         length, pieces = (None, _prepend(first, pieces)) if first else (0, iter(()))
     scheme = "https" if request.is_secure() else "http"
     hop = Hop(os.uname().nodename, request.META.get("REMOTE_ADDR"), scheme)
+    # The target is the path and query as the client sent them. Only ASGI has a scope.
     scope = getattr(request, "scope", None)
     if scope is not None:
         target = forwarding.target_of_scope(scope)
     else:
+        # FORCE_SCRIPT_NAME replaces SCRIPT_NAME with a prefix that was not in this request's path.
         forced = settings.FORCE_SCRIPT_NAME is not None
         environ = {**request.META, "SCRIPT_NAME": ""} if forced else request.META
         target = forwarding.target_of_environ(environ)

@@ -3,6 +3,28 @@
 It answers 503 instead of an error page while the node cannot serve. With `engine: litefs`, it forwards requests that
 write to the primary's application. It must be first in MIDDLEWARE, to see the sessions that other middleware saves
 after the view.
+
+`_sync` and `_async` take a request through the same stages:
+
+1. A LiteFS replica forwards or refuses a request that is expected to write (`is_of_concern`).
+   `forwarding.do` carries out either decision: a `Forward`, or an `Answer`, which is our refusal.
+2. The client may bring a *token*, the transaction id (*position*) of each database that it has
+   written. `cookie.reach` waits until this node has those transactions.
+3. The view runs in an `_attempt`. A reading request has no write lock, so another writer may change
+   what it read before it writes after all. If it is idempotent, it then runs once more, with the
+   lock (`_runs_again`).
+4. After a retryable failure, the request is forwarded or refused (`_step_after`).
+5. After a write, the response gets a new token (`_answer`).
+
+`attempt_of(request)` has the state of the present attempt:
+
+- `written` is the set of the databases that it wrote. `written.committed` says that it may have
+  committed.
+- `error` is a *retryable failure*, after which the client or a load balancer may safely send the
+  request again (`_may_be_repeated`). `process_exception` sets it for a view, `_record_exception`
+  for other middleware, and `_detect_session_failure` for a session. `_fail_if_committed` clears it
+  if the request has committed since.
+- `is_refused` says that we have logged a refusal of the request.
 """
 
 from __future__ import annotations
@@ -120,7 +142,10 @@ def _explain_refused_file(error: Exception) -> None:
 
 
 def _modes(is_write: bool) -> tuple[str | None, ...]:
-    """Returns the transaction mode for each attempt at a request. With None, the settings apply."""
+    """Returns the transaction mode for each attempt at a request. With None, the settings apply.
+
+    A reading request gets a second attempt, with the write lock, but only if `_runs_again`.
+    """
     return (None,) if is_write else (None, "IMMEDIATE")
 
 
@@ -133,9 +158,12 @@ def _attempt(
     A reading request takes no write lock, because with ATOMIC_REQUESTS the cluster would serve only one page at a time.
     """
     with (
+        # These two collect the databases that are written, and the backend's errors.
         writes.watching() as written,
         errors.watching() as raised,
         transaction.mode(mode),
+        # `routes` remembers which routes have written. `only_reads` is a function that says whether
+        # this request is still expected only to read, so that its transactions begin DEFERRED.
         routes.watching(lambda: _route(request), written, is_write) as only_reads,
         transaction.reading_while(only_reads),
     ):
@@ -154,7 +182,7 @@ def _is_idempotent(request: HttpRequest) -> bool:
 
 
 def _runs_again(request: HttpRequest) -> bool:
-    """Returns whether an idempotent view lost the race for its first write, and can be repeated with the write lock."""
+    """Whether an idempotent view was overtaken before its first write, and runs again here."""
     attempt = attempt_of(request)
     was_overtaken = isinstance(attempt.error, SerializationFailure) and not attempt.written
     return was_overtaken and _is_idempotent(request) and not forwarding.has_body(request)
@@ -166,9 +194,11 @@ def _step_after(request: HttpRequest, response: HttpResponseBase) -> Forward | A
     if error is None:
         return None
     step = forwarding.after(request, error, _is_idempotent(request))
+    # A 500 is Django's error page, and a 400 is its page for a session that could not be saved.
     if isinstance(step, Forward) or response.status_code in (400, 500):
         return step
-    # The response of `process_exception` stays, with the headers that other middleware has added to it.
+    # Any other response stays. If it has our status, it is the refusal of `process_exception`, with
+    # the headers that other middleware has added to it.
     if response.status_code == step.status:
         forwarding.log_refusal(request, step)
     return None
@@ -192,6 +222,7 @@ def _fail_if_committed(request: HttpRequest, response: HttpResponseBase) -> None
 
 
 def _token(request: HttpRequest) -> Token | None:
+    """Returns the token in the request's cookie and header, limited to this project's databases."""
     settings = conf.litefs()
     values = [
         request.COOKIES.get(settings.cookie_name, ""),
@@ -207,10 +238,12 @@ def _token(request: HttpRequest) -> Token | None:
 def _answer(
     request: HttpRequest, response: HttpResponseBase, token: Token | None
 ) -> HttpResponseBase:
+    """Adds a signed token to the response of a request that wrote, as a cookie and as a header."""
     settings = conf.litefs()
     names = attempt_of(request).written
     if not names or not settings.read_your_writes or not settings.enabled:
         return response
+    # The present positions of the databases that were written.
     now = cookie.after_writes(conf.mount(), names)
     if not now:
         return response
@@ -229,6 +262,10 @@ def _answer(
 
 
 def _may_be_repeated(request: HttpRequest, error: BaseException | None) -> bool:
+    """Whether the client may safely send the request again after this error.
+
+    The errors in `SAFE_TO_REPEAT` guarantee that their transaction has committed nothing.
+    """
     if _is_idempotent(request):
         return isinstance(error, (*SAFE_TO_REPEAT, CommitOutcomeUnknown))
     # The error describes only the last transaction of the request.

@@ -3,6 +3,16 @@
 With `engine: litefs`, it forwards requests that write to the primary's application. Bodies pass through unchanged in
 both directions. Reading requests begin their transactions DEFERRED until their route has written (see
 `litefs_fastapi.sqlalchemy`).
+
+`__call__` takes an HTTP request through these stages:
+
+1. A LiteFS replica forwards or refuses a request that is expected to write (`rules.concern`).
+   `rules.before` decides between `Forward` and `Answer`, which is our own response.
+2. The client may bring a *token*, the transaction id (*position*) of each database that it has
+   written. `cookie.reach_async` waits until this node has those transactions.
+3. `_serve` runs the application, and adds a new token to the response of a request that wrote.
+4. A reading request has no write lock, so another writer may change what it read before it writes
+   after all. If it is marked as idempotent, `_serve` then runs once more, with the lock.
 """
 
 from __future__ import annotations
@@ -63,10 +73,11 @@ class LitefsMiddleware:
         except (NodeDown, WaitTimeout) as error:
             await _answer(scope, send, self.rules.failed(error))
             return
+        # The application may change the scope, and a second run needs the original.
         kept = dict(scope)
         if await self._serve(scope, receive, send, mount, token):
             return
-        # An idempotent request lost the race for its first write. It gets the write lock from the start.
+        # The request is not served yet. It runs again, with the write lock from the start.
         scope.clear()
         scope.update(kept)
         await self._serve(scope, _replay_empty_body(receive), send, mount, token, again=True)
@@ -80,13 +91,25 @@ class LitefsMiddleware:
         token: Token,
         again: bool = False,
     ) -> bool:
-        """Serves the request. Returns false if it has to run again."""
+        """Runs the application. Returns true if the request is served, false if it must run again.
+
+        A *retryable failure* is an error of the cluster whose transaction has committed nothing.
+        The application may raise it, or turn it into its own 500 page. The outcomes are:
+
+        1. There is none, and the application's response or exception passes through.
+        2. The response has begun, or the request has committed earlier: the error is raised.
+        3. An idempotent reading request was overtaken before its first write: it runs again.
+        4. Otherwise it is forwarded to the primary or refused, as `rules.after` decides.
+        """
+        # Whether the client has been sent the start of a response.
         begun = False
         write = again or self.rules.is_write(scope["method"], self._path(scope))
 
+        # The retryable failure, if there is one.
         failure: BaseException | None = None
 
         async def with_position(message: Message) -> None:
+            """Replaces `send`. Adds the token, or drops a 500 page of a retryable failure."""
             nonlocal begun, failure
             if message["type"] == "http.response.start":
                 failure = failures.behind_error_page(message["status"], names)
@@ -97,6 +120,9 @@ class LitefsMiddleware:
             if failure is None:
                 await send(message)
 
+        # `names`, which `with_position` reads too, is the set of databases that the request writes.
+        # It also knows whether the request may have committed, and whether it is idempotent.
+        # `_routes` remembers which routes have written, and `only_reads` is a function.
         with (
             writes.watching() as names,
             self._routes.watching(lambda: _route(scope), names, write) as only_reads,
@@ -105,6 +131,7 @@ class LitefsMiddleware:
             try:
                 await self.app(scope, receive, with_position)
             except Exception as error:
+                # This returns the retryable failure among the exception's causes, or None.
                 failure = failures.safe_to_repeat(error)
                 if begun or failure is None or names.committed:
                     raise
@@ -134,6 +161,7 @@ class LitefsMiddleware:
     async def _position(
         self, mount: Mount, names: set[str], token: Token, scope: Message
     ) -> forwarding.Headers:
+        """Returns the headers with the client's token, advanced by the writes to `names`."""
         secure = scope.get("scheme") == "https"
         headers = self.cookies.write(
             await cookie.after_writes_async(mount, set(names)), token, secure
@@ -209,6 +237,7 @@ async def _body(first: Message, receive: Receive) -> AsyncIterator[bytes]:
 
 def _replay_empty_body(receive: Receive) -> Receive:
     """Replays the empty body for a retry. The only later message is the client's disconnect."""
+    # Whether the body has been replayed.
     told = False
 
     async def next_message() -> Message:
@@ -226,6 +255,7 @@ async def _nothing() -> Message:
 
 
 def _length(scope: Message, first: Message) -> int | None:
+    """Returns the declared length of the body, or that of its only message, or else None."""
     told = forwarding.length(scope["headers"])
     if told is not None or first.get("more_body"):
         return told

@@ -1,9 +1,10 @@
 """SQLAlchemy 2 and SQLModel on a mount: engines, sync and async, with the settings that production needs.
 
-With `isolation_level="READ COMMITTED"`, a transaction takes the cluster's write lock at its first write. By default, it
-begins with the lock, and releases it if it becomes idle after only reading (see `litefs_fastapi.transaction`). Under
-our middleware, GET, HEAD and OPTIONS requests begin without the lock until their route has written. You can also choose
-the mode explicitly, at both levels:
+By default, a transaction begins with the cluster's write lock, and releases it if it becomes idle
+after only reading (see `litefs_fastapi.transaction`). Under our middleware, GET, HEAD and OPTIONS
+requests begin without the lock until their route has written. With
+`isolation_level="READ COMMITTED"`, a transaction takes the lock at its first write. At either
+isolation level, you can also choose the mode explicitly:
 
     with engine.connect().execution_options(litefs_begin="DEFERRED") as connection: …
 
@@ -110,7 +111,29 @@ def instrument(
 
 
 class _Hooks:
-    """The event handlers of one engine."""
+    """The event handlers of one engine.
+
+    They keep the state of a connection in its `info` dictionary:
+
+    | Key | Set by | Meaning |
+    |---|---|---|
+    | litefs | `before_connect` | The device and the process id with which it was opened. |
+    | litefs_temp_objects | `before_connect` | Whether it has TEMP objects, which reopening loses. |
+    | litefs_replica | `_follow_role` | Whether it was made read-only for a LiteFS replica. |
+    | litefs_transaction | `begin` | The object that begins SQLite's transaction, or None. |
+    | litefs_commits | `begin` | Tells the middleware whether the request may have committed. |
+    | litefs_began | each statement | Its start time, for `_explain`. |
+    | litefs_committing | each statement | Whether it commits, for `_explain`. |
+
+    The *device* is the mount's `st_dev`. A restarted daemon mounts anew, so it has another one.
+
+    `litefs_commits` counts a commit in advance, in its method `before`. Its `failed` takes that
+    back if the error proves that nothing was committed. Its `settle` says that the last statement
+    is over, so that no later error takes that statement's count back.
+
+    In the pool's events (`connect`, `checkout` and `reset`), `connection` is the DB-API connection.
+    In all others it is SQLAlchemy's, and `raw` is the DB-API connection.
+    """
 
     def __init__(
         self, engine: Engine, mount: Mount, name: str, synchronous: str, query_only: bool
@@ -119,7 +142,8 @@ class _Hooks:
         self.name = name
         self.synchronous = synchronous
         self.query_only = query_only
-        # The mount's device number at the last successful connection, and at the last attempt.
+        # The device at the last successful connection, by which `connect` notices a restart, and at
+        # the last attempt, which `_explain` needs if that attempt fails.
         self.device = self.newest_device = 0
         self.levels = IsolationLevels(engine)
         self.hides_parameters = engine.hide_parameters
@@ -148,12 +172,19 @@ class _Hooks:
         cursor.close()
         device = record.info["litefs"][0]
         previous_device, self.device = self.device, device
+        # A restarted daemon may show older data at first. If so, wait briefly until it is current.
         catch_up(self.mount, previous_device, device)
 
     def checkout(self, connection: Any, record: Any, proxy: Any) -> None:
+        """Discards a pooled connection after a fork, a restart of the daemon, or a promotion.
+
+        If it may still have TEMP objects, `require_none` raises `NodeDown` instead, because a new
+        connection would silently lack them.
+        """
         device, process = record.info.get("litefs", (0, os.getpid()))
         # After any error of this handler, the pool discards the connection.
         temp_objects = _temp_objects(record.info)
+        # A forked child must neither use nor close its parent's connection.
         if retain_if_inherited(connection, process):
             record.dbapi_connection = proxy.dbapi_connection = None
             temp_objects.require_none()
@@ -169,6 +200,7 @@ class _Hooks:
             raise exc.DisconnectionError(reason.value)
 
     def begin(self, connection: Any) -> None:
+        """Chooses how the transaction begins. Unless the mode is explicit, BEGIN is sent later."""
         info = connection.info
         info["litefs_began"] = time.time()
         info["litefs_transaction"] = None
@@ -183,18 +215,21 @@ class _Hooks:
             raise ValueError(f"litefs_begin must be one of {', '.join(MODES)}, not {asked!r}")
         is_replica = self._follow_role(connection)
         if asked:
+            # `firm` keeps the write lock even while the transaction is idle.
             info["litefs_transaction"] = Transaction(raw, asked, firm=True)
             connection.exec_driver_sql(f"BEGIN {asked}")
         elif self.levels.is_read_committed(raw):
             info["litefs_transaction"] = ReadCommittedTransaction(raw)
         else:
             # On a replica the write lock is useless, and holding it stops replication.
+            # `mode.only_reads` says what the middleware expects of the whole request.
             is_deferred = is_replica or mode.only_reads()
             info["litefs_transaction"] = Transaction(
                 raw, "DEFERRED" if is_deferred else "IMMEDIATE"
             )
 
     def end(self, connection: Any) -> None:
+        """Runs before a COMMIT or a ROLLBACK. The statement before that is over by now."""
         if connection.closed or connection.invalidated:
             return
         _commits(connection.info).settle()
@@ -297,6 +332,8 @@ class _Hooks:
     def failed(self, context: Any) -> BaseException | None:
         """Returns the exception to raise in place of SQLAlchemy's, or None."""
         error = context.original_exception
+        # `_explain` returns a more specific error, or may append the cause to this error's message.
+        # `said` is kept to notice the latter.
         said = str(error)
         better = error if isinstance(error, LitefsError) else self._explain(context)
         writes.raised(better or error)
@@ -311,6 +348,7 @@ class _Hooks:
         )
 
     def _explain(self, context: Any) -> LitefsError | None:
+        """Asks the node for the cause of SQLite's error, and returns our error for it, or None."""
         error = context.original_exception
         if not isinstance(error, sqlite3.OperationalError):
             return None

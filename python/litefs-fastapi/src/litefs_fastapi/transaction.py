@@ -3,8 +3,23 @@
 SQLAlchemy begins a transaction for every statement. Here, SQLite's transaction begins only with the first statement
 that needs one, so that `PRAGMA foreign_keys = OFF` and VACUUM work before it. It takes the write lock at once, so code
 that reads and then writes sees the latest state, and waits for other writers instead of failing. A transaction that
-becomes idle after only reading releases the lock and keeps its snapshot (`Held`). `litefs_py.framework.sql.Reads`
-handles its first write after that, as it does for a DEFERRED transaction.
+becomes idle after only reading releases the lock and keeps its snapshot. A background thread does
+that: `Held` calls `Transaction.let_go`.
+
+A later write may then find that another transaction holds the lock or has committed. In that case
+`Reads` restarts the transaction with the lock, and repeats its queries. If their rows are the same,
+the write goes ahead. Otherwise it fails with `SerializationFailure`. The same applies to a DEFERRED
+transaction.
+
+The flags of a `Transaction` make up these states:
+
+| State | Flags | May the lock be released early? |
+|---|---|---|
+| SQLite has no transaction yet | none | There is no lock. |
+| It has run only plain queries | `_begun` | Yes, after `IDLE` seconds without a statement. |
+| Its mode is explicit, or a COMMIT would end something, such as a savepoint | `_firm` | No. |
+| It has written | `_wrote` | No. |
+| COMMIT or ROLLBACK is coming | `_over` | No. |
 """
 
 from __future__ import annotations
@@ -38,7 +53,7 @@ IDLE = 0.05
 _RELEASE_TIMEOUT = 1.0
 # The background thread ends after this many seconds without such transactions.
 _LINGER = 1.0
-# These statements leave no state that ending the transaction would undo.
+# The first words of statements that, if they only read, leave no state that a COMMIT would undo.
 _PLAIN = {"SELECT", "VALUES", "EXPLAIN", "WITH"}
 
 
@@ -49,12 +64,15 @@ class Transaction:
         self._connection = connection
         self._mode = mode
         self._firm = firm
+        # The record of the queries before the first write.
         self._reads = Reads(self._run)
         self._begun = self._wrote = self._over = False
-        # The number of running statements. The background thread holds `_turn` while it releases the write lock. With
-        # asyncio, several statements may run at once, so none of them holds `_turn` while it waits.
+        # The number of running statements. `_turn` is a mutex, which the background thread holds
+        # while it releases the write lock. With asyncio, several statements may run at once, so
+        # none of them holds `_turn` while it waits.
         self._under_way = 0
         self._turn = threading.Lock()
+        # When the last statement ended.
         self.last = 0.0
         # The connection's count of changed rows when the transaction began.
         self._changes = 0
@@ -80,6 +98,7 @@ class Transaction:
                 self._under_way -= 1
 
     def _execute(self, statement: str, parameters: Any, attempt: Callable[[], T]) -> T:
+        """Begins SQLite's transaction if necessary, and runs the statement as a read or a write."""
         word = first_word(statement)
         reads = only_reads(statement)
         if not self._begun:
@@ -105,6 +124,7 @@ class Transaction:
         return result
 
     def _begin(self, reads: bool) -> None:
+        """Sends BEGIN. `reads` says that the first statement only reads."""
         # With asyncio, another statement may arrive before BEGIN has finished. It runs after BEGIN.
         self._begun = True
         if is_in_transaction(self._connection):
@@ -118,7 +138,8 @@ class Transaction:
             if self._firm or not reads or code_of(error) is not Code.BUSY:
                 self._begun = False
                 raise
-            # Reads continue while another transaction writes, and without a quorum.
+            # The lock is not to be had, so begin without it. That way reads continue while another
+            # transaction writes, and without a quorum.
             self._run("BEGIN", ())
         else:
             if self._mode == "IMMEDIATE" and not self._firm:
@@ -127,7 +148,8 @@ class Transaction:
     def _write(self, attempt: Callable[[], T]) -> T:
         if self._wrote:
             return attempt()
-        # Even a failed statement counts as a write, because it may have changed rows before it failed.
+        # Even a failed statement counts as a write, because it may have changed rows before it
+        # failed. The exception is SQLITE_BUSY, with which it has not got the lock.
         self._wrote = True
         try:
             return self._reads.write(attempt)
@@ -144,7 +166,11 @@ class Transaction:
             self._turn.release()
 
     def let_go(self) -> bool:
-        """Releases the write lock if the transaction is idle. Returns whether it needs no further watching."""
+        """Releases the write lock if the transaction is idle.
+
+        Returns false if `Held` should try again later. True means that the lock was released, or
+        that it has to stay until the transaction ends.
+        """
         if not self._turn.acquire(blocking=False):
             return False
         try:
@@ -157,7 +183,8 @@ class Transaction:
                 # The application has written through the driver, and that must not be committed here.
                 return True
             # While a statement is reading, COMMIT releases only the write lock and keeps the snapshot
-            # (btreeEndTransaction in SQLite's btree.c).
+            # (btreeEndTransaction in SQLite's btree.c). This query names a table, so it reads the
+            # database. It has two rows, so it is still open if `sqlite3` has fetched the first.
             reader = raw.execute("SELECT 1 UNION ALL SELECT count(*) FROM sqlite_master")
             raw.execute("COMMIT")
             raw.execute("BEGIN")

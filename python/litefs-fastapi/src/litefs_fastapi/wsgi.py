@@ -1,4 +1,18 @@
-"""The middleware for WSGI. In Flask, use `app.wsgi_app = LitefsWsgiMiddleware(app.wsgi_app, litefs)`."""
+"""Middleware for WSGI. It provides read-your-writes, and answers 503 while the node cannot serve.
+
+In Flask, use `app.wsgi_app = LitefsWsgiMiddleware(app.wsgi_app, litefs)`.
+
+`__call__` takes a request through these stages:
+
+1. With LiteFS as the engine, only the primary writes. A replica therefore forwards or refuses a
+   request that is expected to write (`rules.concern`). `rules.before` decides between `Forward`
+   and `Answer`, which is our own response.
+2. A cookie or a header may bring a *token*, the transaction id (*position*) of each database that
+   the client has written. `cookie.reach` waits until this node has those transactions.
+3. `_serve` runs the application, and adds a new token to the response of a request that wrote.
+4. A reading request has no write lock, so another writer may change what it read before it writes
+   after all. If it is marked as idempotent, `_serve` then runs once more, with the lock.
+"""
 
 from __future__ import annotations
 
@@ -47,38 +61,59 @@ class LitefsWsgiMiddleware:
             token = cookie.reach(mount, token, self.litefs.settings.wait_timeout)
         except (NodeDown, WaitTimeout) as error:
             return _answer(environ, start_response, self.rules.failed(error))
+        # The application may change the environment, and a second run needs the original.
         kept = dict(environ)
         answer = self._serve(environ, start_response, token)
         if answer is None:
-            # An idempotent request lost the race for its first write. It gets the write lock from the start.
+            # The request runs again, with the write lock from the start.
             environ.clear()
             environ.update(kept)
             answer = self._serve(environ, start_response, token, again=True)
+        # The second run never returns None, so the empty list only satisfies the type checker.
         return answer if answer is not None else []
 
     def _serve(
         self, environ: dict[str, Any], start_response: Start, token: Token, again: bool = False
     ) -> Iterable[bytes] | None:
-        """Serves the request. Returns None if it has to run again."""
+        """Runs the application. Returns the response's body, or None if it has to run again.
+
+        A *retryable failure* is an error of the cluster whose transaction has committed nothing.
+        The application may raise it, or turn it into its own 500 page. The outcomes are:
+
+        1. There is none, and the application's response or exception passes through.
+        2. The response has begun, or the request has committed earlier: the error is raised.
+        3. An idempotent reading request was overtaken before its first write: it runs again.
+        4. Otherwise it is forwarded to the primary or refused, as `rules.after` decides.
+        """
         mount = self.litefs.mount
         method = environ["REQUEST_METHOD"]
         path = self._path(environ)
         write = again or self.rules.is_write(method, path)
+        # Whether the server's `start_response` was called, and whether the application returned.
         begun = returned = False
+        # The retryable failure, if there is one.
         failure: BaseException | None = None
 
         def with_position(status: str, headers: list[tuple[str, str]], *rest: Any) -> Any:
+            """Replaces `start_response`. Adds the token, or drops a retryable failure's 500."""
             nonlocal begun, failure
+            # A generator calls this only after the application has returned. The server has the
+            # body by then, so the page can no longer be replaced.
             if not begun and not returned:
                 failure = failures.behind_error_page(int(status[:3]), names)
                 if failure is not None:
+                    # WSGI's `write` function, which here discards the page.
                     return lambda _: None
             begun = True
             secure = environ.get("wsgi.url_scheme") == "https"
+            # The present positions of the databases that were written.
             written = cookie.after_writes(mount, names if self.cookies.on else ())
             position = self.cookies.write(written, token, secure)
             return start_response(status, [*headers, *position], *rest)
 
+        # `names`, which `with_position` reads too, is the set of databases that the request writes.
+        # It also knows whether the request may have committed, and whether it is idempotent.
+        # `_routes` remembers which routes have written, and `only_reads` is a function.
         with (
             writes.watching() as names,
             self._routes.watching(lambda: _route(environ), names, write) as only_reads,
@@ -87,6 +122,7 @@ class LitefsWsgiMiddleware:
             try:
                 body = self.app(environ, with_position)
             except Exception as error:
+                # This returns the retryable failure among the exception's causes, or None.
                 failure = failures.safe_to_repeat(error)
                 if begun or failure is None or names.committed:
                     raise
@@ -111,9 +147,11 @@ class LitefsWsgiMiddleware:
     def _forward_or_answer(
         self, step: Forward | Answer, environ: dict[str, Any], start_response: Start
     ) -> Iterable[bytes]:
+        """Sends our own answer, or forwards the request and streams the primary's response."""
         if isinstance(step, Answer):
             return _answer(environ, start_response, step)
         headers = forwarding.of_environ(environ)
+        # A chunked body has no length. It can be read only if the server signals its end.
         endless = bool(environ.get("wsgi.input_terminated"))
         length = forwarding.announced(headers, endless) if step.body else 0
         hop = Hop(

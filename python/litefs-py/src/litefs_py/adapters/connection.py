@@ -7,6 +7,16 @@
 - With `engine: litefs`, a write on a replica fails at the statement, because `PRAGMA query_only` follows the node's
   role.
 - It raises specific errors: `NodeDown`, `QuorumLost`, `CommitOutcomeUnknown` and `NotPrimaryError`.
+
+`Connection` wraps a `sqlite3` connection, `_raw`, which it can replace. Most of its methods only
+pass a call on. The work is in three private ones near the end, which `Cursor` uses too:
+
+1. `Connection._ready` opens or reopens `_raw`, and follows the node's role.
+2. `Cursor._run` works out whether a statement commits, and executes it.
+3. `Connection._explained` asks the node for the cause of an error.
+
+They also report writes and commits to the module `writes`. From those, a web middleware learns
+which databases a request wrote, and whether it is safe to repeat.
 """
 
 from __future__ import annotations
@@ -144,12 +154,18 @@ class Connection:
         # The registrations to repeat after reopening. A later one with the same key replaces the earlier one.
         self._registered: dict[tuple[Any, ...], Callable[[sqlite3.Connection], object]] = {}
         self._raw: sqlite3.Connection | None = None
+        # The mount's `st_dev` and the process id when `_raw` was opened. A restarted daemon mounts
+        # anew, so another device number reveals a restart, and another id a fork.
         self._device = 0
         self._process = 0
+        # `total_changes` when a write was last reported.
         self._changes = 0
         self._closed = False
-        # The reads of a transaction that began without the write lock.
+        # The reads of a transaction that began without the write lock. If its first write has to
+        # restart it, they are repeated and compared.
         self._reads: Reads | None = None
+        # Counts a commit in advance (`before`), and takes that back if an error proves that nothing
+        # was committed (`failed`).
         self._commits = writes.Commits()
         self._temp_objects = TempObjects()
         self._ready()
@@ -375,6 +391,7 @@ class Connection:
         """Opens a BLOB for incremental I/O. Needs Python 3.11."""
         open_blob = _newer(self._ready("BEGIN" if not readonly else "SELECT"), "blobopen")
         if not readonly:
+            # Writing to a BLOB counts like an UPDATE.
             self._commits.before("UPDATE", self.in_transaction)
         return open_blob(table, column, row, readonly=readonly, name=name)
 
@@ -415,7 +432,19 @@ class Connection:
     # Internals
 
     def _ready(self, statement: str = "BEGIN") -> sqlite3.Connection:
-        """Returns the underlying connection, after reopening it if this statement requires that."""
+        """Returns the underlying connection, after opening or reopening it if necessary.
+
+        `statement` only says whether a write may follow. So callers without SQL pass "BEGIN" for
+        yes, and "SELECT" for no. The cases are:
+
+        1. After a fork, the parent's connection is left open, and the child opens its own.
+        2. After a restart of the daemon, the connection is reopened.
+        3. After a LiteFS replica was promoted, it is reopened before a write, because LiteFS may
+           have opened the file read-only. That is also what turns `query_only` off.
+        4. After the primary was demoted, `query_only` is turned on before a write.
+
+        Cases 2 to 4 apply only between transactions.
+        """
         if self._closed:
             raise sqlite3.ProgrammingError("Cannot operate on a closed database.")
         if self._raw is not None and retain_if_inherited(self._raw, self._process):
@@ -430,9 +459,11 @@ class Connection:
                 self._raw.execute("PRAGMA query_only = ON")
                 self._replica = True
         if self._raw is None:
+            # This raises `NodeDown` if the old connection had TEMP objects.
             self._temp_objects.require_none()
             previous_device = self._device
             self._raw = self._open()
+            # A restarted daemon may show older data at first, so wait briefly until it is current.
             catch_up(self.mount, previous_device, self._device)
         return self._raw
 
@@ -482,6 +513,11 @@ class Connection:
 
     @contextmanager
     def _explained(self, committing: bool) -> Iterator[None]:
+        """Surrounds a statement or a commit, and reports its error or its changes to `writes`.
+
+        An error is replaced with a more specific one if the node knows the cause. After an I/O
+        error outside a transaction, the connection is dropped, so the next statement reopens it.
+        """
         began = time.time()
         try:
             yield
@@ -534,6 +570,7 @@ class Cursor:
                 self.connection._temp_objects.after(cursor.connection, script, is_script=True)
                 self.connection._keep_pragmas(cursor.connection, script)
 
+        # "COMMIT" is not executed. It only makes `_run` treat the script as a commit.
         return self._run("COMMIT", work)
 
     def _run(
@@ -543,11 +580,17 @@ class Cursor:
         parameters: Parameters = (),
         many: bool = False,
     ) -> Cursor:
+        """Calls `work`, which executes `statement`, and records what it has done."""
         raw = self.connection._ready(statement)
         self._raw = raw.cursor()
+        # Whether the statement runs in autocommit mode, as a transaction of its own.
         alone = raw.isolation_level is None and not raw.in_transaction
+        # Whether it may commit. An I/O error may then mean that the outcome is unknown.
         committing = _commits(statement, raw.in_transaction) or (alone and not is_read(statement))
+        # Whether it runs in a transaction, including one that `sqlite3` is about to begin for it.
         in_transaction = raw.in_transaction or (not alone and changes_rows(statement))
+        # The connection's `_commits`, unlike the function, has seen the earlier statements. So it
+        # also knows that releasing the outermost savepoint commits.
         committing |= self.connection._commits.before(statement, in_transaction, many)
         with self.connection._explained(committing):
             reads = self.connection._reads
@@ -556,6 +599,7 @@ class Cursor:
                 reads.run(statement, parameters, lambda: work(cursor))
             else:
                 work(cursor)
+        # With RETURNING, `_explained` has seen no change yet, so the statement's text decides.
         if changes_rows(statement):
             writes.wrote(self.connection.name)
         elif sets_pragma(statement):

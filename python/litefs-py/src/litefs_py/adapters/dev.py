@@ -3,6 +3,8 @@
 The node is the child of a keeper, which is this module run as a program. Each process that uses the node leaves a file
 in a directory of users, and the keeper stops the node when all of those processes have ended. A server's reloader
 counts as a user, so the node outlives a reload.
+
+`cluster` is the path of the cluster's directory, except in `_keep`, which calls that `folder`.
 """
 
 from __future__ import annotations
@@ -87,6 +89,7 @@ class _Processes:
             file.unlink(missing_ok=True)
 
     def is_any_alive(self) -> bool:
+        """Returns whether any of them is alive, and removes the files of those that have ended."""
         is_found = False
         for file in self._directory.glob("[0-9]*-*"):
             pid, _, started = file.name.partition("-")
@@ -98,6 +101,7 @@ class _Processes:
 
 
 def _running(cluster: Path) -> Mount | None:
+    """Returns the node's mount if the node is ready, or else None."""
     try:
         told = json.loads((cluster / "ready.json").read_text())["nodes"][0]
     except (OSError, ValueError, LookupError):
@@ -139,6 +143,7 @@ def _keep(folder: Path, engine: Engine) -> None:
     users = _Processes(folder, "users")
     keeper = _Processes(folder, "keeper")
     keeper.add(os.getpid())
+    # This closes the pipe that `_start_keeper` reads, which tells it that the start is over.
     with open(os.devnull, "w") as nowhere:
         for output in (sys.stdout, sys.stderr):
             os.dup2(nowhere.fileno(), output.fileno())

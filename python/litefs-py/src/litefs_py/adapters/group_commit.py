@@ -1,8 +1,17 @@
 """A `sqlite3` connection whose commits may share a sync with those of other connections.
 
-While it holds the write lock, such a connection builds on commits that no quorum has yet. The native library makes
-COMMIT and ROLLBACK wait for those. This module makes queries and errors wait too, so that the program sees no row that
-could still be lost. `src/native/connections.c` describes the pragma, which does nothing without that library.
+The *native library* is this project's SQLite extension (`src/native/connections.c`). With it, such
+a connection builds on commits that no quorum has yet, while it holds the write lock. The library
+makes COMMIT and ROLLBACK wait for those. This module makes queries and errors wait too, so that the
+program sees no row that could still be lost.
+
+`_tell` sends `PRAGMA litefs_group_commit`, which does nothing without the library. Its values are:
+
+- `on` joins the groups. It promises the next two pragmas, and that no database is attached.
+- `wait` waits until a quorum has all commits that the connection can see.
+- `wait_failed` does that too. If a failed constraint has ended the transaction, it also reports
+  whether a commit that the transaction saw was refused.
+- `off` leaves the groups.
 """
 
 from __future__ import annotations
@@ -39,6 +48,7 @@ class GroupCursor(sqlite3.Cursor):
             self.connection.leave_groups()
         self.connection.as_write(super().execute, sql, parameters)
         if self.description is not None:
+            # The statement returns rows, as with RETURNING. They may show other commits' data.
             self._is_query = word != "INSERT" or _READS_OTHER_ROWS.search(sql) is not None
         return self
 
@@ -117,6 +127,7 @@ class GroupConnection(sqlite3.Connection):
             self._tell("wait_failed")
             raise
         except (sqlite3.OperationalError, sqlite3.DataError) as error:
+            # `code_of` knows only errors of locks and files. Others may depend on pending rows.
             if code_of(error) is None:
                 self._tell("wait")
             raise

@@ -2,6 +2,16 @@
 
 It provides file paths, positions, waiting and the diagnosis of errors. With `enabled=False` it is an ordinary directory
 of SQLite files: nothing waits, and errors stay as SQLite raised them.
+
+A node has one of two engines. With the embedded one, any node may write, and with LiteFS only the
+primary. The mount describes itself in these control files:
+
+- `.lag` exists on every node's mount, and says how far the node is behind.
+- `.primary` exists only on a LiteFS replica, and has the primary's name.
+- `NAME-pos` has the *position* of the database NAME: its last transaction's id, and a checksum.
+
+A *token* maps database names to transaction ids. The *native library* is our SQLite extension for
+the embedded engine, which knows those ids without a request to the daemon.
 """
 
 from __future__ import annotations
@@ -69,6 +79,7 @@ class Mount:
         # The device number of the mount that was last examined, and whether its engine is LiteFS.
         self._engine_cache: tuple[int, bool] = (0, False)
         # The path without symbolic links, as of the last connection that uses the native library.
+        # It is None until there has been one.
         self._real_path: str | None = None
         self.api = [api] if isinstance(api, str) else list(api)
         self.client = Client(
@@ -90,10 +101,13 @@ class Mount:
         path = Path(database)
         if not self.enabled:
             return str(database)
+        # A bare name.
         if path.parent == Path(".") and path.name not in ("", "..", ":memory:"):
             return path.name
+        # A file directly in the mount.
         if path.name and path.parent != Path(".") and self._is_directory(path.parent):
             return path.name
+        # A file in a directory of the mount. A URI such as "file:/x" only looks like one.
         directory, top = (
             Path(os.path.realpath(one)) for one in (self.path / path.parent, self.path)
         )
@@ -246,7 +260,8 @@ class Mount:
     def known_token(self, names: Iterable[str], *, must_be_visible: bool) -> Token | None:
         """Returns what this process's open connections know of these databases, or None if the mount has to be read.
 
-        The token covers all that they have committed. With `must_be_visible`, a new reader has reached it instead.
+        The token covers all that they have committed. With `must_be_visible`, it covers only what a
+        new reader on this node sees, which may be less.
         """
         if self._real_path is None:
             return None
@@ -335,6 +350,9 @@ class Mount:
 
         `device` comes from `before_connecting`, and `began` is `time.time()` at the start of the statement. `replica`
         is the result of `is_replica()` when the transaction began.
+
+        With None, the cause may have been appended to the message of `error`: a missing permission,
+        or the holder of the write lock.
         """
         if not self.enabled:
             return None

@@ -1,7 +1,8 @@
 """Makes this process's SQLite use the native library.
 
-Its read locks then need no request to the daemon, its writers queue for the write lock, and it knows how far each open
-database has come.
+That is an SQLite extension in C (`src/native`), which the `litefs-py` program contains and prints.
+With it, read locks need no request to the daemon, writers queue for the write lock, and the process
+knows the last transaction id of each database that it has open (`known_txid`).
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from collections.abc import Callable, Iterator
 from litefs_py.adapters.binary import find_program
 from litefs_py.domain.errors import BinaryNotFound
 
+# The library reads this variable when it is loaded. "0" turns it off, and "reads" leaves only its
+# cache of read locks on.
 _SWITCH = "LITEFS_PY_NATIVE"
 # This is the newest SQLite of tests/sqlite_programs. A newer one may write its WAL in a way that the library misjudges.
 _NEWEST_TESTED_SQLITE = (3, 55, 0)
@@ -70,7 +73,7 @@ def known_txid(database: str, *, must_be_visible: bool) -> int | None:
 
 @contextlib.contextmanager
 def _limited_to_reads() -> Iterator[None]:
-    """Limits a library that is loaded in this block, when it reads the variable. Later child processes are not affected."""
+    """Sets the variable to "reads" only during the block, so later child processes don't get it."""
     before = os.environ.get(_SWITCH)
     os.environ[_SWITCH] = "reads"
     try:
@@ -107,6 +110,7 @@ def _memory_file(name: str) -> int:
 
 
 def _install(library: str) -> None:
+    """Loads the library as an extension, or with ctypes if this Python cannot load extensions."""
     if hasattr(sqlite3.Connection, "load_extension"):
         with contextlib.closing(sqlite3.connect(":memory:")) as connection:
             connection.enable_load_extension(True)
@@ -115,6 +119,7 @@ def _install(library: str) -> None:
         import ctypes
 
         sqlite, loaded = ctypes.CDLL(getattr(_sqlite3, "__file__", None)), ctypes.CDLL(library)
+        # `install` replaces SQLite's system calls. `wrap` adds the writers' queue and group commit.
         loaded.litefs_native_install(sqlite.sqlite3_vfs_find)
         database_of_wal = getattr(sqlite, "sqlite3_database_file_object", None)
         loaded.litefs_native_wrap(sqlite.sqlite3_vfs_find, database_of_wal)

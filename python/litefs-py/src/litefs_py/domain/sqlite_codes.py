@@ -1,4 +1,30 @@
-"""Classifies SQLite's errors and statements. Python 3.10 provides no error code, only the message."""
+"""Classifies SQLite's errors and statements.
+
+`code_of` finds an error's result code, also on Python 3.10, which provides only the message.
+
+The functions from `first_word` on judge a statement by its text. Five of them sound alike, but each
+answers its own question:
+
+- `is_read`: outside a transaction, does it commit nothing?
+- `only_reads`: inside a transaction, does it work without the write lock?
+- `may_write`: may it write, or begin a transaction that may? Then the node's role matters.
+- `changes_rows`: does Python's `sqlite3` begin an implicit transaction for it?
+- `writes_rows`: does it insert, update or delete?
+
+| Statement           | is_read | only_reads | may_write | changes_rows | writes_rows |
+|---------------------|---------|------------|-----------|--------------|-------------|
+| SELECT, ROLLBACK    | yes     | yes        |           |              |             |
+| BEGIN               | yes     |            | yes       |              |             |
+| SAVEPOINT           | yes     | yes        | yes       |              |             |
+| RELEASE             |         | yes        | yes       |              |             |
+| COMMIT              |         | yes        |           |              |             |
+| INSERT              |         |            | yes       | yes          | yes         |
+| WITH … SELECT       |         | yes        | yes       |              |             |
+| WITH … INSERT       |         |            | yes       |              | yes         |
+| CREATE TABLE        |         |            | yes       |              |             |
+
+The sets of keywords are at the end of the file.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +93,8 @@ def is_read(statement: str) -> bool:
 def changes_rows(statement: str) -> bool:
     """Returns whether `sqlite3` implicitly begins a transaction before this statement.
 
-    `total_changes` cannot be used instead, because with RETURNING it increases only after the last row was fetched.
+    Such a statement changes rows. Its text has to tell, because with RETURNING `total_changes`
+    increases only after the last row was fetched.
     """
     # Before Python 3.11, `sqlite3` does not look past a comment (gh-79579).
     is_seen = sys.version_info >= (3, 11) or statement.lstrip()[:1].isalpha()
@@ -140,15 +167,20 @@ def _pragma_writes(statement: str) -> bool:
     if found is None:
         return False
     name = found[1].lower()
+    # This is the "=" or "(" that introduces a value.
     value = found[2]
     return name in _PRAGMAS_THAT_WRITE or (name in _PRAGMAS_THAT_SET and value is not None)
 
 
+# For `may_write`: these neither write nor begin a transaction, as BEGIN and SAVEPOINT do.
 _ONLY_READS = {"SELECT", "PRAGMA", "EXPLAIN", "VALUES", "ROLLBACK", "COMMIT", "END"}
+# For `is_read`: these commit nothing, unlike COMMIT, END and RELEASE.
 _READS = {"SELECT", "PRAGMA", "EXPLAIN", "BEGIN", "SAVEPOINT", "ROLLBACK", "VALUES"}
+# For `only_reads`: these take no write lock, as BEGIN IMMEDIATE does.
 _WITHOUT_LOCK = {
     "SELECT", "PRAGMA", "EXPLAIN", "VALUES", "SAVEPOINT", "RELEASE", "ROLLBACK", "COMMIT", "END",
 }  # fmt: skip
+# For `belongs_outside`.
 _PRAGMAS_OUTSIDE = {
     "foreign_keys", "journal_mode", "synchronous", "temp_store", "wal_checkpoint",
 }  # fmt: skip
@@ -157,7 +189,7 @@ _COMMENT = r"--[^\n]*|/\*.*?\*/"
 _LEADING_COMMENTS = re.compile(rf"(?:\s+|{_COMMENT})+", re.DOTALL)
 # Strings, quoted names and comments, whose words are not keywords.
 _QUOTED = re.compile(rf"""'[^']*'|"[^"]*"|`[^`]*`|\[[^]]*\]|{_COMMENT}""", re.DOTALL)
-# REPLACE alone is also a function.
+# For `writes_rows`: the verb after a WITH clause. REPLACE alone is also a function.
 _CHANGES = re.compile(r"\b(INSERT|UPDATE|DELETE|REPLACE\s+INTO)\b", re.IGNORECASE)
 _DROP_TABLE = re.compile(
     r"""\s*DROP\s+TABLE\s+(?:IF\s+EXISTS\s+)?(?:\w+\s*\.\s*)?"""
@@ -165,7 +197,9 @@ _DROP_TABLE = re.compile(
     re.IGNORECASE,
 )
 _PRAGMA = re.compile(r"\s*PRAGMA\s+(?:\w+\s*\.\s*)?(\w+)\s*([=(])?", re.IGNORECASE)
+# These pragmas always write the file.
 _PRAGMAS_THAT_WRITE = {"incremental_vacuum", "optimize"}
+# These write it only when they are given a value.
 _PRAGMAS_THAT_SET = {
     "application_id", "auto_vacuum", "encoding", "journal_mode", "schema_version", "user_version",
 }  # fmt: skip

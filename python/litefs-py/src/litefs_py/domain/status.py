@@ -1,4 +1,17 @@
-"""What nodes report. Most of these types are generated from the description of the API, and get their methods from here."""
+"""What nodes report.
+
+Most of these types are generated from the description of the API, in the second part of the file.
+Generated code has no methods, so `Status` inherits them from `_StatusMethods`, and so on.
+
+The fields use these terms:
+
+- A *guard* is the process `litefs-py run`, which supervises an application on one machine.
+- An *instance* is the application as it runs there. A *grant* is the cluster's permit for it.
+- A *definition* has the options, files and images that describe an application for all machines.
+- A *release* is one change of an application's definition or data.
+- An *incarnation* is one life of a database name, from its creation to its deletion.
+- The *tree* is the internal database that stores directories, names and small files.
+"""
 
 from __future__ import annotations
 

@@ -128,15 +128,18 @@ def _was_refused(failure: Failure) -> bool:
     """Returns whether the engine refused the write, so that no node has any of the transaction."""
     code = code_of(failure.error)
     if code is Code.IOERR:
-        # If the transaction began on the primary, only a refused write is conclusive: without its commit frame, or with
-        # the rollback journal still in place, it is not committed.
+        # A replica refuses every commit. If the transaction began on the primary, only a failed
+        # write(2) is conclusive: without its commit frame, or with the rollback journal still in
+        # place, the transaction is not committed.
         return (failure.committing and failure.replica) or could_not_write(failure.error)
     return code is Code.READONLY
 
 
 def _not_primary(failure: Failure, status: Status | None) -> LitefsError | None:
+    """Diagnoses a write that LiteFS refused, by who is the primary now. There may be none."""
     if status is None:
         return _without_status(failure)
+    # A node can be named as the leader before its role says "primary". It is being promoted then.
     if status.role == "primary" or status.leader == status.name:
         is_promoting = code_of(failure.error) is Code.READONLY and status.role != "primary"
         if is_promoting or failure.replica:

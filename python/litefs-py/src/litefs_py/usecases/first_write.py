@@ -48,9 +48,11 @@ class Reads:
     """Records the reads of a transaction. `run` executes a statement on its connection."""
 
     def __init__(self, run: Run) -> None:
+        # This executes plain SQL. The method `run` is the entry point for the caller's statements.
         self._run = run
         self._statements: list[tuple[str, Any]] = []
-        # After a failed restart, this is the digest of the reads in the original snapshot.
+        # This is None unless a restart has failed. The original snapshot is gone then, so this
+        # keeps the digest of the reads in it, and the next write has to restart again.
         self._before: bytes | None = None
 
     def add(self, statement: str, parameters: Any) -> None:
@@ -58,6 +60,7 @@ class Reads:
         if ends_transaction(statement):
             self._statements = []
         elif len(self._statements) <= _MAX_STATEMENTS:
+            # One entry beyond the limit is kept, by which `_digest` sees that it was exceeded.
             self._statements.append((statement, parameters))
 
     def run(self, statement: str, parameters: Any, attempt: Callable[[], T]) -> T:

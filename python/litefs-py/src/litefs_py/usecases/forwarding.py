@@ -6,6 +6,9 @@ two nodes could each take the other for the primary.
 
 An adapter calls `Rules.concern` first. Only if that is true does it look up the primary and call `before`. After a
 failure that committed nothing, it calls `after`. The result tells it to forward, to answer, or to serve the request.
+
+The second half, from `Hop` on, builds the forwarded request: `outward` its headers, `announced` the
+length of its body, and `target` its path and query. `inward` filters the headers of the response.
 """
 
 from __future__ import annotations
@@ -73,7 +76,11 @@ class Rules:
     not_primary_status: int = 503
 
     def path_of(self, path: str, root: str) -> str:
-        """Returns the path to match against the settings, with or without the prefix that a proxy stripped."""
+        """Returns the path to match against the settings. `root` is a prefix that a proxy stripped.
+
+        The settings may spell paths with or without that prefix. So it stays if the whole path
+        matches one of them, and is removed otherwise.
+        """
         if _beneath(path, (*self.write_paths, *self.local_paths)):
             return path
         return without_root(path, root)
@@ -85,7 +92,7 @@ class Rules:
         return method not in self.safe_methods or _beneath(path, self.write_paths)
 
     def concern(self, method: str, path: str) -> bool:
-        """Returns whether a replica has to call `before` for this request instead of simply serving it."""
+        """Whether the request is expected to write, and a replica would forward or refuse it."""
         on = self.to is not None or self.refuse
         return on and self.is_write(method, path) and not _beneath(path, self.local_paths)
 
@@ -127,6 +134,7 @@ class Rules:
         if isinstance(error, NotPrimaryError):
             headers = list(headers)
             url = self._url(error.primary)
+            # Whether it can still be forwarded: no node has done that, and no body was consumed.
             once = not has_hopped(headers) and not has_body(headers)
             if url is not None and once and self._may_run_twice(method, path):
                 if is_idempotent:
@@ -252,6 +260,7 @@ def announced(headers: Iterable[tuple[bytes, bytes]], endless: bool) -> int | No
     """
     headers = list(headers)
     told = length(headers)
+    # Only a chunked body with a signalled end gives None. Any other gives the declared length or 0.
     return None if told is None and endless and is_chunked(headers) else told or 0
 
 
@@ -300,6 +309,7 @@ def target_of_environ(environ: Mapping[str, Any]) -> bytes:
 def without_root(path: str, root: str) -> str:
     """Removes the prefix `root` from a path that has it."""
     root = root.rstrip("/")
+    # If nothing is left after the prefix, the result is "/".
     return path[len(root) :] or "/" if root and f"{path}/".startswith(f"{root}/") else path
 
 

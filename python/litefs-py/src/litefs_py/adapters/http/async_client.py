@@ -57,6 +57,7 @@ class AsyncClient:
         self._plan = Endpoints(len(self._endpoints))
         self._timeout = timeout
         self._tls = tls
+        # The API's bearer token. In `token` and `wait`, a token is a set of database positions.
         self._token = wire.token_of(token, token_file)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._process = os.getpid()
@@ -77,7 +78,10 @@ class AsyncClient:
         return await self.ask(calls.status(Reach.THIS_NODE))
 
     async def barrier(self, timeout: float = 10.0) -> int:
-        """Waits until this node shows all that was committed, anywhere, before now."""
+        """Waits until this node shows all that was committed, anywhere, before now.
+
+        Returns the index of the log entry up to which everything is visible.
+        """
         try:
             return await self.ask(calls.barrier(timeout))
         except Unavailable as error:
@@ -97,6 +101,7 @@ class AsyncClient:
 
     async def wait(self, token: Mapping[str, int] | str, timeout: float = 10.0) -> None:
         """Waits until this node has reached the token, or raises `WaitTimeout`."""
+        # The plan yields (databases to look up, seconds to pause first), and gets their positions.
         plan = wait_plan(token, timeout, time.monotonic)
         look = next(plan)
         while True:
@@ -149,6 +154,7 @@ class AsyncClient:
         while True:
             endpoint, pause_seconds = subscription.next_try()
             await asyncio.sleep(pause_seconds)
+            # Whether nothing listens at the endpoint's Unix socket.
             if subscription.is_refused():
                 continue
             try:
@@ -188,7 +194,7 @@ class AsyncClient:
         return await self.ask(calls.steer_application(name, "start", body, timeout))
 
     async def forget_application(self, name: str) -> None:
-        """Removes an application whose guards have been stopped. Its files stay."""
+        """Removes an application whose guards (`litefs-py run`) were stopped. Its files stay."""
         return await self.ask(calls.forget_application(name))
 
     async def drain(self, node: str, timeout: float = 60.0) -> list[Application]:
@@ -203,6 +209,8 @@ class AsyncClient:
 
     async def ask(self, call: Call[T]) -> T:
         """Sends a request of `litefs_py.adapters.http.calls`, and returns its parsed answer."""
+        # The plan yields each attempt (an endpoint and a timeout), and gets its outcome. It returns
+        # the answer that counts.
         plan = self._plan.plan(call.reach, self._timeout + call.extra_timeout, time.monotonic)
         turn = next(plan)
         while True:
@@ -213,6 +221,7 @@ class AsyncClient:
 
     async def _send(self, call: Call[Any], turn: Any) -> Answer | Unreached:
         endpoint = self._endpoints[turn.endpoint]
+        # This probes a Unix socket first, because httpx would leak its socket if that refuses.
         if refused := wire.nobody_there(endpoint):
             return refused
         request = wire.request(call, endpoint, self._token, turn)

@@ -7,6 +7,20 @@
   objects, it raises `NodeDown` instead, until it is closed.
 - With `engine: litefs`, transactions on a replica are DEFERRED and read-only.
 - It raises the specific errors of `litefs_django.errors`.
+
+A connection's *device* is the mount's `st_dev` when it was opened, or 0 if the database is not on
+the mount. A restarted daemon mounts anew, so a different number reveals the restart.
+
+`raw` is always the `sqlite3` connection underneath, a `Connection` with these further fields:
+
+- `device`, and `process`, the id of the process that opened it.
+- `is_replica`, a function that looks up the node's present role. It is None unless the connection
+  tracks the role. `replica` is the role for which `PRAGMA query_only` was last set.
+- `began` and `committing`: when the last statement began, and whether it may have committed.
+- `reads`, the queries of a DEFERRED transaction. They are repeated and compared if its first write
+  has to restart it with the write lock.
+- `temp_objects`, which knows whether it has TEMP tables, views or triggers.
+- `commits`, which tells the middleware whether the request may have committed.
 """
 
 from __future__ import annotations
@@ -47,7 +61,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     client_class = DatabaseClient
     creation_class = DatabaseCreation
+    # The device of the last connection that was opened, or 0.
     _previous_device = 0
+    # Whether OPTIONS sets `transaction_mode`.
     _has_own_mode = False
 
     # Names and paths
@@ -104,7 +120,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
         mode = self.settings_dict["OPTIONS"].get("transaction_mode")
         self._has_own_mode = bool(mode)
         self.transaction_mode = (mode or "IMMEDIATE").upper()
-        # Django 5.1 and later would run these commands before our pragmas, and older versions not at all.
+        # The user's init commands. Django 5.1 and later would run them before our pragmas, and
+        # older versions not at all. So `get_new_connection` runs them, after the pragmas.
         init = params.pop("init_command", None) or ";".join(getattr(self, "init_commands", []))
         self._last_commands: list[str] = init.split(";")
         self.init_commands: list[str] = []
@@ -115,6 +132,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def get_new_connection(self, conn_params: Any) -> Any:
         """Opens and prepares a connection, after checking that the node is mounted."""
+        # 1. Check the location. `name` is None for a plain SQLite database, which is not on the
+        # mount. It has no device and no role, and the node cannot explain its errors.
         name = self.litefs_name
         if name is None:
             self._require_place()
@@ -125,10 +144,12 @@ class DatabaseWrapper(base.DatabaseWrapper):
         if name is None and not conf.litefs().enabled:
             make_folder(conf.litefs().folder)
         self.make_directory()
+        # 2. Open it, and run our pragmas and then the user's commands.
         began = time.time()
         raw = None
         replica = False
         try:
+            # Whether the connection tracks the node's role. Only LiteFS has a single writer.
             follows = (
                 name is not None and conf.litefs().query_only and conf.mount().has_one_writer()
             )
@@ -144,15 +165,19 @@ class DatabaseWrapper(base.DatabaseWrapper):
             for command in self._last_commands:
                 if command.strip():
                     raw.execute(command)
+            # 3. Make it read-only on a replica.
             if follows:
                 raw.follow_role(replica)
                 raw.is_replica = conf.mount().is_replica
             if name is not None:
+                # 4. A restarted daemon may show older data than the previous connection saw. In
+                # that case, wait briefly until the node shows all that is committed.
                 catch_up(conf.mount(), self._previous_device, device)
         except BaseException as error:
             if raw is not None:
                 raw.close()
             if name is not None and isinstance(error, sqlite3.Error):
+                # The node may know the cause. `False` says that no commit was under way.
                 better = conf.mount().explain(error, name, device, began, False, replica)
                 if better is not None:
                     raise better from error
@@ -163,8 +188,10 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def _require_place(self) -> None:
         """Refuses a database outside the mount. The system checks do so too, but a server does not run them."""
         name = str(self.settings_dict["NAME"])
-        # Test databases, and the parallel runner's copies beside them, may be anywhere.
+        # Test databases, and the parallel runner's copies beside them, may be anywhere. Their names
+        # begin with `test`. Without a test name, "file:" stands in, which is exempt anyway.
         test = os.path.splitext(str(self.settings_dict.get("TEST", {}).get("NAME") or "file:"))[0]
+        # Whether the name is exempt from the check.
         local = name.startswith(("file:", test)) or self.is_in_memory_db()
         if (
             conf.litefs().enabled
@@ -177,8 +204,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
             )
 
     def _cursor(self, name: Any = None) -> Any:
+        """Returns a cursor. Between transactions, it first replaces an outdated connection."""
         raw = self.connection
         if raw is not None and not self._in_transaction(raw) and not self._is_current(raw):
+            # A new connection would lack the TEMP objects. So check whether any still exist, which
+            # a forked child cannot, and raise `NodeDown` if they may.
             if raw.process == os.getpid():
                 raw.temp_objects.recount(raw)
             with self.wrap_database_errors:
@@ -202,6 +232,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
             return False
 
     def _is_current(self, raw: Connection) -> bool:
+        """False after a fork, a close, a restart of the daemon, or the promotion of a replica."""
         if raw.process != os.getpid():
             return False
         try:
@@ -217,6 +248,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def _close(self) -> None:
         raw = self.connection
+        # A forked child keeps its parent's connection open, as closing it could remove its files.
         if raw is not None and not retain_if_inherited(raw, raw.process):
             # If the mount is gone, this may fail, but it still closes the connection.
             with suppress(sqlite3.Error):
@@ -229,6 +261,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
         return self.connection.cursor(factory=Cursor)
 
     def _start_transaction_under_autocommit(self) -> None:
+        """Begins the transaction of an `atomic` block."""
         mode = mode_to_begin(self.transaction_mode if self._has_own_mode else None)
         raw = self.connection
         if raw is not None and raw.is_replica is not None and raw.is_replica():
@@ -276,6 +309,10 @@ class ErrorWrapper(DatabaseErrorWrapper):
         super().__exit__(exc_type, exc_value, traceback)
 
     def _better(self, error: BaseException) -> LitefsError | None:
+        """Returns our error for this one as a Django exception, or None if the cause is unknown.
+
+        `of_django` converts the error, and `raised` records it for the middleware.
+        """
         if isinstance(error, LitefsError):
             return raised(of_django(error))
         raw = self.wrapper.connection
