@@ -9,8 +9,6 @@
 //!    the lock is not recalled. At the deadline, it is freed.
 //! 2. The next daemon *reports* the locks that it still needs ([`WriteLocks::handle_report_after_restart`]). The node
 //!    keeps those, and its other locks are freed at once.
-//! 2. The next daemon reports the locks that it still needs ([`WriteLocks::handle_report_after_restart`]). The node
-//!    keeps those, and its other locks are freed at once.
 //!
 //! # If the daemon has never reported to this leader
 //!
