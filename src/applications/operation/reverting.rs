@@ -6,7 +6,7 @@ use crate::context::AppContext;
 use crate::error::Error;
 use crate::local_copy::PlainCopy;
 use crate::revert;
-use litefs_py_base::releases::{OperationAction as Action, OperationStatus};
+use litefs_py_base::releases::{OperationAction as Action, OperationPhase, OperationStatus};
 use litefs_py_guard::one_line;
 
 impl<'a> Operation<'a> {
@@ -16,7 +16,11 @@ impl<'a> Operation<'a> {
         if let Some(status) = context.history()?.operation {
             operation.try_revert_data(&status)?;
         }
-        PlainCopy::remove(&context.installation().undo_directory());
+        // The attempt may have changed nothing, and the next one then needs the local copy of the earlier data.
+        let status = context.history()?.operation;
+        if status.is_none_or(|status| status.phase != OperationPhase::Reverting) {
+            PlainCopy::remove(&context.installation().undo_directory());
+        }
         Ok(())
     }
 
