@@ -7,9 +7,10 @@
 //! [`Deployment::offer`] first announces the new definition, so that the machines fetch its images while the old one
 //! still runs. Then there are two [strategies](Strategy):
 //!
-//! - **Stop.** [`Deployment::begin_saving_data`] saves most of the data. [`Deployment::switch`] stops the application, saves the
-//!   rest, and starts the new release, while clients wait for its first health check. If that fails, the release is
-//!   *taken back*: the earlier definition and the saved data return.
+//! - **Stop.** [`Deployment::begin_saving_data`] saves most of the data, in the backup or else in a *local copy* on
+//!   this machine. [`Deployment::switch`] stops the application, saves the rest, and starts the new release, while
+//!   clients wait for its first health check. If that fails, the release is *taken back*: the earlier definition and
+//!   the saved data return.
 //! - **Roll.** An application that runs on every machine keeps serving. [`Deployment::roll`] only makes a restore
 //!   point, and tells the cluster to begin. The leader then replaces the application's *instance* on one machine after
 //!   the other, whatever becomes of this process. If the release fails, it is taken back without the data.
@@ -160,6 +161,8 @@ impl<'a> Deployment<'a> {
     /// Completes the saving once the application has stopped, and records the saved state in the log.
     fn save_rest(&mut self) -> Result<(), Error> {
         let directory = &self.settings.options.directory;
+        // `saved_in` says where the data from before the deployment are: in the backup as of some time, or in the local
+        // copy. `state` describes those data.
         let (saved_in, mut state) = match &mut self.saving {
             Saving::Skipped => return Ok(()),
             Saving::Backup => backup::save(self.context, directory)?,
@@ -174,6 +177,7 @@ impl<'a> Deployment<'a> {
         &mut self,
         change: impl FnOnce(&Operation<'_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        // Pausing stops the application.
         self.operation.pause()?;
         self.save_rest()?;
         // The outer result is that of renewing the lease, and the inner one that of `change`.
@@ -195,7 +199,8 @@ impl<'a> Deployment<'a> {
         context.observer.clear_progress();
         if let Err(error) = switched {
             self.operation.abort_with(Action::Fail { why: one_line(&error.to_string()) });
-            // If the operation has not ended, the data still have to be restored from the copy.
+            // The local copy can go once the operation has ended. An operation that is still open needs the copy,
+            // because it has yet to restore the data from it.
             if self.has_own_copy()
                 && context.history().is_ok_and(|history| history.operation.is_none())
             {
@@ -203,9 +208,10 @@ impl<'a> Deployment<'a> {
             }
             return Err(error);
         }
+        // Only `app add` has an original, the application as it ran outside the cluster, that the new one must match.
         let original_to_compare = None;
         let start = await_start(context, &self.operation, original_to_compare)?;
-        // Unless the data have been restored from the copy, a rollback may still need it.
+        // The local copy can go once the data have been restored from it. Otherwise it stays for a later rollback.
         let are_data_restored =
             matches!(start, StartOutcome::TakenBack { .. } | StartOutcome::Halted { .. });
         if self.has_own_copy() && are_data_restored {
@@ -231,8 +237,8 @@ impl<'a> Deployment<'a> {
         let (name, kind, release) = (context.app_name, self.kind.as_str(), self.operation.release);
         match start {
             StartOutcome::Passed => Ok(Deployed::Passed { release }),
-            // The application was stopped before, and stays so. The wait makes sure that it can be started on this
-            // machine.
+            // The application was stopped before, and stays so. Wait until its *guard*, the supervisor on this machine,
+            // has registered with the cluster, so that the application can be started here.
             StartOutcome::Untested => context.await_guard().map(|()| Deployed::Stopped),
             // It stays in effect, because clients may have written to it.
             StartOutcome::Failed { why } => Err(Error::ReleaseFailed(format!(
@@ -278,7 +284,8 @@ impl Strategy {
         }
     }
 
-    /// The lines of a plan that say why the release does not roll, or how it does.
+    /// The lines of a plan that say why the release does not roll, or how it does. The plan precedes the
+    /// [`Deployment`], so the caller works out `is_code_replaced`, which means the same as the field of that name.
     pub fn describe(self, context: &AppContext<'_>, is_code_replaced: bool) -> String {
         let name = context.app_name;
         let after_failure = if is_code_replaced {

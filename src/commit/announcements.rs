@@ -186,8 +186,8 @@ impl<'a> AnnouncedChanges<'a> {
         let catalog = Arc::clone(self.catalog);
         let shown = async move {
             let mut applied = catalog.shared().applied.subscribe();
-            // Wait for further log entries until the change's TXID is known, and then until the tree has reached it. The inner
-            // timeout ends the task that this spawns, and the outer one limits both waits together.
+            // Wait for further log entries until the change's TXID is known, and then until the tree has reached it.
+            // The `timeout` given here limits only the second wait. The one around `shown` below limits both together.
             loop {
                 if let Some(txid) = txid_of(catalog.shared(), &change) {
                     return Visibility::new(&catalog)

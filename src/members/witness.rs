@@ -1,17 +1,17 @@
 //! On the leader: adds, replaces and removes the *witness* at an operator's request.
 //!
 //! The witness is a third machine without data, which breaks the tie in a cluster of two nodes. When one node is down,
-//! the other borrows the witness's Raft vote, and can then commit alone. The witness keeps a *record* on its disk of
-//! which node has borrowed the vote, and of the cluster that it serves.
+//! the other *borrows* the witness's Raft vote, and can then commit alone.
 //!
-//! These are methods of [`MembershipManager`], which changes who belongs to the cluster. It first commits the wanted
-//! members to the *registry* in the replicated state (`change_registry`). `reconcile_and_wait` then makes Raft's
-//! membership follow the registry.
+//! These are methods of [`MembershipManager`], which changes who belongs to the cluster. `add_witness` probes the
+//! witness from the members, and then three things change, in this order:
 //!
-//! `add_witness` checks a witness, and writes its [`WitnessRegistration`], which has its address and access token, into
-//! the registry. `remove_witness` deletes the registration, and empties the record. In both cases the `raft` crate then
-//! gives or takes the vote, in steps that `adjust_witness` drives. The witness votes only while exactly two nodes do.
-//! Both functions return a [`Told`], the answer for the operator.
+//! 1. The *registry*, the replicated list of wanted members, gets the witness's address and token (`change_registry`).
+//! 2. Raft's *membership* follows the registry (`reconcile_and_wait`), in steps that `adjust_witness` drives. The
+//!    witness is a voter there only while exactly two nodes are.
+//! 3. The *record* on the witness's own disk says which cluster it serves, and which node has borrowed its vote.
+//!
+//! `remove_witness` clears the three in the same order. Both functions return a [`Told`], the answer for the operator.
 
 use std::time::Duration;
 
@@ -90,6 +90,7 @@ impl MembershipManager {
 
         // Check that this node and the other members can use the witness.
         probe(&witness).await.map_err(|why| refused(&why))?;
+        // The roster lists the member nodes.
         let mut others = self.roster.others(self.own_id);
         // The first witness needs all members. A move or a replacement must also work while a node is down.
         others.retain(|node| addition == Addition::First || self.mesh.is_up(*node));
@@ -106,7 +107,8 @@ impl MembershipManager {
         // witness's vote has written that fact into the new record.
         let lacks_record = addition == Addition::Replacement && !self.wait_until_usable().await;
 
-        // Tell the operator what is still missing, if anything.
+        // Tell the operator what is still missing, if anything. `voters` has only nodes. `witness` is set as soon as
+        // the witness is in Raft's membership, even as a learner.
         let membership = self.raft.membership().borrow().clone();
         let note = match membership.voters.len() {
             2 if lacks_record => {
@@ -124,8 +126,8 @@ impl MembershipManager {
         self.raft.membership().borrow().witness.is_some() && !self.raft.is_partner_in_sync()
     }
 
-    /// Allows replacing the witness only if it has failed while the quorum depends on it. Otherwise it can be removed
-    /// first.
+    /// Succeeds in one case only: the quorum depends on the present witness, and that witness fails its probe. In the
+    /// other two cases, the refusal advises the operator what to do first.
     async fn check_replaceable(&self, present: &WitnessRegistration) -> Result<(), MemberRefusal> {
         let advice = if !self.depends_on_witness() {
             "to replace it, run litefs-py member remove-witness first"
@@ -181,7 +183,8 @@ impl MembershipManager {
         self.change_registry(Change::SetWitness(None)).await?;
         self.reconcile_and_wait().await?;
         // `release` empties the record, so that another cluster can use the witness. That must not happen while the
-        // witness still votes, because it would stop a node that has borrowed the vote.
+        // witness still votes, because it would stop a node that has borrowed the vote. Unlike `witness.is_some()`,
+        // `witness_votes` is false for a mere learner.
         let has_vote = self.raft.membership().borrow().witness_votes();
         let is_released = !has_vote && Client::new(&address, &token).release(id).await.is_ok();
         let note = (!is_released).then(|| {

@@ -22,9 +22,12 @@ use litefs_py_mesh::Call;
 
 /// Remembers a leader that has not answered this node's request for the write lock.
 ///
-/// The old leader's daemon may be restarting while a program on its machine holds the lock. Programs keep writing across
-/// a restart, but the new leader cannot ask the absent daemon about its locks. So the waiting node reports the silence
-/// ([`LeaderCalls::report_unresponsive_leader`]), and the new leader reserves the lock for the old leader's node.
+/// This prevents two writers when a leader's daemon restarts:
+///
+/// 1. A program on the leader A holds the lock, and node B waits for it.
+/// 2. A's daemon ends, but the program keeps writing. The new leader C cannot ask the absent daemon about its locks.
+/// 3. B has noted here that A fell silent, and tells C ([`LeaderCalls::report_unresponsive_leader`]).
+/// 4. C reserves the lock for A, until A's next daemon reports its locks, or the time allowed for a restart is up.
 #[derive(Default)]
 pub struct UnresponsiveLeader(Option<NodeId>);
 
@@ -66,6 +69,7 @@ impl<'a> LeaderCalls<'a> {
     ) -> LockAnswer {
         let database = self.name.clone();
         if leader == self.shared.group.own_id() {
+            // The arbiter takes the id of the requesting node. That is this node, which is `leader` here.
             let arbiter = self.shared.arbiter();
             return arbiter.request(term, database, leader, ticket).await;
         }
@@ -89,12 +93,14 @@ impl<'a> LeaderCalls<'a> {
         silent: NodeId,
     ) -> bool {
         if leader == self.shared.group.own_id() {
-            // The arbiter reserves the lock for `silent`, and returns whether this node leads.
+            // The arbiter reserves the lock for `silent`, and returns whether this node leads. On another node,
+            // `WaitedForCall` below runs this same method.
             return self.shared.arbiter().keep_for_previous_leader(term, self.name, silent);
         }
         let request = (term, self.name.clone(), silent);
         let answer = call_node::<WaitedForCall>(self.shared, leader, &request, CALL_TIMEOUT).await;
-        // A failed call does not hold up the request for the lock.
+        // In this call, `Waiting` means that the node does not lead yet. A failed call does not hold up the request
+        // for the lock.
         let is_not_leading_yet = answer == Some(Progress::Waiting);
         !is_not_leading_yet
     }
@@ -102,13 +108,15 @@ impl<'a> LeaderCalls<'a> {
     /// Asks the leader which other node has the lock, and that node which program holds it. Returns `None` if nobody on
     /// another node holds it, or a call fails.
     pub async fn ask_lock_holder(&self, leader: NodeId) -> Option<(NodeId, Program)> {
-        // A node answers a `WriterCall` with the holding node according to its arbiter, and with its own writing program.
+        // The answer to a `WriterCall` has two parts: `node`, which only the leader knows from its arbiter, and
+        // `program`, the writer on the answering node. So ask the leader for the first, and that node for the second.
         let ask_for_writer =
             |node| call_node::<WriterCall>(self.shared, node, self.name, CALL_TIMEOUT);
         let holding_node = if leader == self.shared.group.own_id() {
             self.shared.arbiter().holder(self.name)?
         } else {
             let writer = ask_for_writer(leader).await?;
+            // If the leader holds the lock itself, its answer has both parts.
             if writer.node == Some(leader) {
                 return Some((leader, writer.program?));
             }

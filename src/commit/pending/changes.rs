@@ -4,28 +4,20 @@
 //! Take a web application that stores an upload, inserts a row, and answers its client. With write-behind, neither the
 //! file operation nor the COMMIT waits for a quorum. Only the answer to the client does:
 //!
-//! 1. The file operation makes a *record*, a description of the change. The COMMIT leaves its frames in the WAL, as a
-//!    *pending commit*. This file gives each change the next *change number*.
-//! 2. [`sending`] proposes the pending commits and the records as one log entry, a *bundle*. The log accepts or refuses
-//!    it, which is the *verdict*. An accepted change is *settled*.
-//! 3. Meanwhile, the application's supervisor process holds the answer back in its *output gate*, until all earlier
-//!    changes are settled ([`waiting`]). So no client hears of a change that is then lost. The supervisor reads two
-//!    counters from a shared file: the number of the newest change, and that of the last settled one.
+//! 1. The file operation makes a *record*, a description of the change ([`PendingChanges::add_record`]). The COMMIT
+//!    leaves its frames in the WAL, and is *pending* ([`PendingChanges::add_commit`]). Each gets a change number.
+//! 2. Both go to the log as one entry, a *bundle*. Once the log accepts it, they are *settled*.
+//! 3. Until then, the application's supervisor holds the answer back in its *output gate*, so that no client hears of
+//!    a change that is then lost. The supervisor reads two counters from a shared file: the number of the newest
+//!    change, and that of the last settled one.
 //!
-//! A write to a file that is still open is a third kind of change. It gets a number too, but stays in the file's *draft*
-//! on this node. When the output gate waits for it, the draft is turned into records or a transaction.
-//!
-//! An application without write-behind has a queue too, which only sends its records.
-//!
-//! A queue serves one *epoch*, which is one period in which this node has the right (the *grant*) to run the
-//! application. When the epoch ends, the log refuses its remaining changes.
-//!
+//! This file has the queue's state, step 1 and the counters. [`sending`] does step 2, and [`waiting`] serves step 3.
 //! [`local_sync`] protects the changes during an outage, and [`inherit`] takes them over after a restart.
 //!
 //! # Rules
-//! - **Write-behind is bounded.** A commit waits for its verdict if an earlier one has been pending for 100 ms, or if
-//!   its bundle would be too large for a log entry (the setting `raft.staged_above`). Without this, a partitioned node
-//!   acknowledges seconds of work.
+//! - **Write-behind is bounded.** A commit waits for the log's answer if an earlier one has been pending for 100 ms, or
+//!   if its bundle would be too large for a log entry (the setting `raft.staged_above`). Without this, a partitioned
+//!   node acknowledges seconds of work. [`PendingChanges::admits`] asks [`Pending`] for this decision.
 
 mod flushing;
 mod inherit;
@@ -54,7 +46,8 @@ enum Counting {
     Off,
     /// The supervisor reads the counters from this file.
     InFile(CountersWriter),
-    /// The changes are counted only in memory, because this daemon has found no file for a supervisor that runs already.
+    /// The supervisor runs already, and its file of counters is gone. It cannot read the numbers, so it has to wait for
+    /// all changes.
     InMemory,
 }
 
@@ -72,11 +65,12 @@ struct State {
     takes_commits: bool,
     /// When the earliest timer will call [`PendingChanges::send_if_due`] again, as a time since the node's start.
     timer: Option<Duration>,
-    /// The id of the bundle that waits for its verdict.
+    /// The id of the bundle that is sent, and that the log has neither accepted nor refused yet.
     sent_id: Option<TransactionId>,
 }
 
-/// The queue of one application's changes in one epoch.
+/// The queue of one application's changes in one *epoch*, a period in which this node has the right to run the
+/// application. When the epoch ends, the log refuses its remaining changes.
 ///
 /// # Life cycle
 ///
@@ -86,10 +80,11 @@ struct State {
 /// # Invariants
 ///
 /// - The counters include a change before anybody can see the change.
-/// - The databases learn of a verdict before those who wait for it.
+/// - The databases learn whether the log has accepted a bundle before those who wait for it.
 pub struct PendingChanges {
     epoch: u64,
     context: Arc<NodeContext>,
+    /// The holder of this mutex may use the disk, so a thread that waits long for it hands its async tasks to another.
     state: DiskMutex<State>,
     /// Tells those who wait how far the commits and the records have come.
     progress: watch::Sender<Progress>,
@@ -102,6 +97,7 @@ impl PendingChanges {
         context: &Arc<NodeContext>,
         counters: Option<CountersWriter>,
     ) -> Arc<Self> {
+        // `made` is the file's name for the number of the newest change.
         let (newest, settled) = counters
             .as_ref()
             .map_or((0, 0), |file| (file.counters.made(), file.counters.settled()));
@@ -210,6 +206,8 @@ impl PendingChanges {
 
     /// Gives a record its change number, and calls `store_record` to make it. That runs under the queue's lock, so that
     /// records and commits keep their order. Its argument says whether a commit is pending before the record.
+    ///
+    /// Unlike [`Self::add_commit`], this needs no [`Self::update`]: it starts no bundle, and changes no [`Progress`].
     pub(crate) fn add_record<T>(&self, store_record: impl FnOnce(bool) -> T) -> T {
         let state = &mut *self.state.lock();
         state.pending.note_file_change();
@@ -217,7 +215,9 @@ impl PendingChanges {
         store_record(state.pending.has_commits())
     }
 
-    /// Gives a change number to a write to a file that is still open.
+    /// Gives a change number to a write to a file that is still open. The bytes stay in the file's *draft* on this
+    /// node, so there is nothing to send yet. When the output gate waits for them, the draft is turned into records or
+    /// a transaction.
     pub(crate) fn add_draft_write(&self) {
         let state = &mut *self.state.lock();
         state.pending.note_file_change();
@@ -225,7 +225,7 @@ impl PendingChanges {
         state.share_counters();
     }
 
-    /// The id of the bundle that waits for its verdict, if there is one.
+    /// The id of the bundle that waits for the log's answer, if there is one.
     pub(super) fn sent_id(&self) -> Option<TransactionId> {
         self.state.lock().sent_id
     }

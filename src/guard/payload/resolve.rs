@@ -3,16 +3,17 @@
 //! The payload is what the *guard*, the application's supervisor on this machine, starts and stops.
 //! [`Payload::resolve`] checks that the application exists here, and finds its *places*. A place is a directory or file
 //! that is kept in the *application's directory* on the replicated mount (at its `path_on_mount`), and is bind-mounted
-//! where the application expects it (at its `usual_path`, such as `/var/lib/app`). The places come from:
+//! where the application expects it (at its `usual_path`, such as `/var/lib/app`). Three options decide on them:
 //!
-//! | The application is | Its places |
-//! |---|---|
-//! | A command | The paths of `--replicate` and `--data-at` |
-//! | Systemd units | The same, and without `--data` the directories that the units' settings name |
-//! | A Compose project | Its replicated volumes |
+//! - `--replicate PATH` makes that path a place.
+//! - `--data DIRECTORY` names the application's directory, and is no place itself. Without it, systemd units also get
+//!   the places that their own settings name, such as `StateDirectory=` (`is_derived`).
+//! - `--data-at PATH` shows that whole directory at one path, as a single place.
 //!
-//! `settings.mode` says whether the application was started by hand, added with `app add`, or cloned. Its `policy()`
-//! has the choices that follow from that.
+//! The places of a Compose project are its replicated volumes instead.
+//!
+//! `settings.mode` says whether the application was started by hand, added with `app add`, or is a *clone*, a separate
+//! copy of another application. Its `policy()` has the choices that follow from that.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -48,7 +49,8 @@ impl Payload {
                 (PayloadKind::Command(command.clone()), Some(user_of_command(settings)?))
             }
             Workload::Units { units, is_derived } => {
-                // `drop_in` says whether the systemd drop-in that the guard gives each unit survives a reboot.
+                // Each unit must be installed here. The guard controls it through a systemd drop-in, and `drop_in` says
+                // whether that survives a reboot. If not, a unit that starts at boot is refused: it would be unguarded.
                 units.all().try_for_each(|unit| unit.check(settings.mode.policy().drop_in))?;
                 // The units' own settings, such as `StateDirectory=`, name places too, unless `--data` was given.
                 if *is_derived {
@@ -61,7 +63,8 @@ impl Payload {
                 (PayloadKind::Units(units.clone()), units.main_user())
             }
             Workload::Compose { invocation, original_file } => {
-                // A project's places are its volumes, which its `layout` has already, so the steps below do not apply.
+                // `model` is the project as Compose understands it, and `layout` says where its volumes are kept. Those
+                // are its places, so the steps after this `match` do not apply.
                 let (project, model, layout) =
                     Project::resolve(settings, invocation, original_file.as_deref()).await?;
                 let mut payload = Self::new(
@@ -70,6 +73,7 @@ impl Payload {
                     None,
                     settings,
                 );
+                // The volumes of `--local` are not replicated. These are their mount points inside the containers.
                 payload.local_paths.extend(layout.local_targets.iter().cloned());
                 payload.compose_layout = Some(Box::new((model, layout)));
                 return Ok(payload);
@@ -79,6 +83,7 @@ impl Payload {
         let mut places = outermost(places);
         // `--data-at` shows the application's whole directory at one path, which replaces the places below that path.
         if let Some(whole) = &choices.data_at {
+            // Only a Docker volume can lack a usual path, so each place here has one.
             places.retain(|place| {
                 place.usual_path.as_ref().is_some_and(|path| !path.starts_with(whole))
             });

@@ -229,7 +229,8 @@ impl Evidence<'_> {
         })
     }
 
-    /// The directories below the data roots that have the names of the units, whether they exist or not.
+    /// The directories below the data roots that have the names of the units, whether they exist or not. They are hints
+    /// for the wider search for data that a failover would leave behind, and [`Self::propose`] does not use them.
     pub fn named_directories(&self) -> Vec<PathBuf> {
         let roots = DATA_ROOTS.iter().map(Path::new);
         roots.flat_map(|root| self.names.iter().map(|name| root.join(name))).collect()

@@ -10,10 +10,15 @@
 //! - On the wal-index: WRITE, CKPT, RECOVER, the five read marks from READ0, and DMS, which each process holds while it
 //!   has the index open.
 //!
-//! This file has the tables and the applications' ordinary locks. The daemon takes the same locks for its own jobs
-//! ([`daemon`]). One of those is the [`APPLIER`], which writes other nodes' transactions into the files, and keeps all
-//! new readers out while it changes the page size. *Exclusive use* means that one application has a database in WAL mode
-//! to itself ([`exclusive`]).
+//! An *application* here is one [`Owner`], the kernel's id for a process or for an open file description. The daemon
+//! takes the same locks for its own jobs, so the tables use a [`LockOwner`], which is either `App(Owner)` or `Daemon`.
+//!
+//! This file has the tables and the applications' ordinary locks. Two modules add the other methods:
+//!
+//! - [`daemon`] has the daemon's locks. Its [`APPLIER`] writes other nodes' transactions into the files. While it
+//!   changes the page size, it refuses each request for a read mark (`is_reader_kept_out`).
+//! - [`exclusive`] has *exclusive use*, in which one application has a database in WAL mode to itself, and holds all
+//!   its locks.
 
 mod daemon;
 mod exclusive;
@@ -70,9 +75,12 @@ impl FileLocks {
         let owner = LockOwner::App(request.owner);
         let any_conflict =
             self.table(request.file).find_conflict(owner, request.range, request.kind)?;
-        // SQLite asks about DMS for two reasons. As an opener, which has no lock on it yet, it must see the daemon's. With the
-        // index open, newer versions ask whether others share it, before they request exclusive use (`unixIsSharingShmNode`).
-        // The daemon's lock must not count then.
+        // Some lock conflicts. It is the answer, except in the second of SQLite's two questions about DMS:
+        //
+        // 1. An opener, which has no lock on DMS yet, asks whether it is the first. The daemon's lock must count.
+        // 2. With the index open, newer versions ask whether others share it, before they request exclusive use
+        //    (`unixIsSharingShmNode`). The conflict may be the daemon's lock, which must not count then. So the answer
+        //    is another application's lock, or none.
         let asks_for_other_users =
             request.is_for_shm(locks::DMS) && self.has_index_open(request.owner);
         let Lock { range, kind, pid, .. } = if asks_for_other_users {
@@ -94,7 +102,8 @@ impl FileLocks {
         self.shm.locks_of(LockOwner::App(owner)).any(|held| covers(held.range, locks::DMS))
     }
 
-    /// Whether this application has a lock on the SHARED range of the database file.
+    /// Whether this application has a lock on any part of the SHARED range of the database file. SQLite locks nothing
+    /// beyond that range, so the test looks only at where a lock ends.
     pub fn holds_shared_lock(&self, owner: Owner) -> bool {
         let owner = LockOwner::App(owner);
         self.database.locks_of(owner).any(|held| held.range.end >= locks::SHARED_FIRST)
@@ -215,9 +224,11 @@ impl FileLocks {
     /// Whether a writer is about to restart the WAL (`walRestartLog`, wal.c) while an application checkpoints. SQLite
     /// 3.7.0 to 3.51.2 would afterwards treat the new frames as already copied.
     ///
-    /// Another process gets no write lock during a checkpoint, but all threads of one process are one owner here, so
-    /// one of them can write while another checkpoints. A restart shows as an exclusive lock on all read marks but the
-    /// first. A checkpoint that restarts the WAL itself takes that lock too, but only a writer also holds READ0.
+    /// [`Self::is_another_checkpointing`] stops only the writers of other processes. All threads of one process are one
+    /// owner, so one thread can still write while another checkpoints. Its restart is recognised by two signs:
+    ///
+    /// - It asks for an exclusive lock on all read marks but the first.
+    /// - It holds READ0. That tells it from a checkpoint that restarts the WAL itself, which asks for the same lock.
     pub(super) fn restarts_beneath_a_checkpoint(&self, request: LockRequest) -> bool {
         let owner = LockOwner::App(request.owner);
         let first = locks::READ0 + 1;

@@ -1,22 +1,23 @@
 //! Makes a database behave like an ordinary file towards programs other than SQLite, such as `cp`, `rm` and `chmod`.
 //!
-//! Ordinary files are the *entries* of the *tree*, the replicated store of directories and files. Such a file becomes a
-//! database when SQLite locks it, and a file again when another program overwrites it. The database is stored outside the
-//! tree. The file's entry stays, hidden *beneath* the database, and has its permissions, its extended attributes and its
-//! `flock` locks. A [`Part`] is one of a database's files: the main file, or a *companion* such as `-wal` or the
-//! generated `-pos` ([`Part::Position`]).
+//! A file on the mount begins as an *entry* of the *tree*, the replicated store of directories and ordinary files. When
+//! SQLite locks it, it becomes a database, which is stored outside the tree. Its entry stays, hidden *beneath* the
+//! database, and keeps the permissions, the extended attributes and the `flock` locks.
 //!
-//! A [`Call`] is one FUSE `request` with what its handler needs: the `tree`, and the mount's `shared` state. There,
-//! `inodes` is the table of the databases that the kernel knows, each a [`KnownDatabase`] under a number called its
-//! *slot*. Such a database is *current* until it is deleted or replaced by a restore.
-//!
-//! [`Call::on_database`] gets each request about a database that may involve the tree, and ends in one of three ways:
+//! A [`Call`] is one FUSE `request`, with the `tree` and the mount's `shared` state. [`Call::on_database`] gets each
+//! request about a database that may involve the tree, and ends in one of three ways:
 //!
 //! - It answers from the entry beneath, as for `chmod`.
 //! - It turns the database into an ordinary file, as for `open` with `O_TRUNC`, and [`reroute`]s the request to that.
 //! - It returns [`Answer::PassToDatabase`], and the handlers that serve SQLite answer the request.
 //!
 //! [`Call::delete_database`] is separate, and guards the removal of a database against an incomplete `mv`.
+//!
+//! # Two inode numbers
+//!
+//! A database's file has a number of its own, an [`Inode::Part`]. But if the database began as an ordinary file, the
+//! kernel goes on using that file's number. The router translates that one before it calls `on_database`. So `inode`
+//! is always the database's own number, while `self.request.node` is whichever the kernel has sent.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,7 +36,7 @@ use litefs_py_files::{FileError, FileId, NewAttributes};
 use litefs_py_fuse::{Attributes, OpenFlags, Operation};
 
 impl Call<'_> {
-    /// Handles a request whose inode is not in the tree: a file of a database, or a generated file such as `.lag`.
+    /// Handles a request about a file of a database, or about a generated file such as `.lag` (`Inode::Special`).
     /// `inode` is `None` for a number that the mount never assigns.
     pub async fn on_database(&self, inode: Option<Inode>) -> Result<Answer> {
         if is_about_xattrs(&self.request.operation) {
@@ -58,6 +59,7 @@ impl Call<'_> {
                 attributes.map(Answer::Attributes).map_err(|error| FileError::Errno(error.code()))
             }
             (Some(Inode::Part { slot, part }), _) => {
+                // `inodes` is the table of the databases that the kernel knows, and `slot` is a number in it.
                 let database =
                     self.shared.inodes.by_slot(slot).ok_or(FileError::Errno(libc::ESTALE))?;
                 self.on_part(&database, part).await
@@ -67,16 +69,20 @@ impl Call<'_> {
         }
     }
 
-    /// Handles a request about one file of a database.
+    /// Handles a request about one [`Part`] of a database: the main file, or a *companion* such as `-wal` or the
+    /// generated `-pos` ([`Part::Position`]).
     async fn on_part(&self, database: &KnownDatabase, part: Part) -> Result<Answer> {
         let is_main_file = part == Part::Main;
         if is_main_file && matches!(self.request.operation, Operation::SetLock(_)) {
-            // The main file can have two inode numbers: that of the ordinary file that it began as, and one derived from
-            // the slot. Each inode has its own page cache, so the kernel must use only one of them. A program reads only
-            // after an open or a lock, so those two fail with ESTALE if they come through the other inode.
+            // Each inode has its own page cache, so the kernel must use only one of the two numbers: the ordinary
+            // file's if one lies beneath the database, and otherwise the database's own. A program reads only after an
+            // open or a lock, so those fail with ESTALE through the other number. After such an open, the kernel looks
+            // the name up again, and gets the right number.
             self.require_main_inode(database).await?;
         }
-        // An `fcntl` lock, a write or a truncation may show that the program is not SQLite, and needs an ordinary file.
+        // These requests may show that the program is not SQLite, and needs an ordinary file: each write, truncation
+        // and `fallocate`, and each `fcntl` lock except unlocks and read locks outside SQLite's bytes. On the main
+        // file, none of them reaches the `match` below.
         if is_main_file && let Some(event) = life_cycle_event(&self.request.operation) {
             return self.convert_if_needed(database, event).await;
         }
@@ -102,6 +108,7 @@ impl Call<'_> {
     /// Prepares the OPEN of the main file. With `O_TRUNC`, the database becomes an ordinary file.
     async fn open_database(&self, database: &KnownDatabase, flags: OpenFlags) -> Result<Answer> {
         self.require_main_inode(database).await?;
+        // A database is *current* until it is deleted, or replaced by a restore.
         if flags.truncates() && self.shared.inodes.is_current(database) {
             self.convert_keeping_handles(database).await?;
             return reroute();
@@ -125,7 +132,8 @@ impl Call<'_> {
     /// Returns the id of the entry beneath the database, and creates that entry if there is none.
     async fn id_of_entry_beneath(&self, database: &KnownDatabase) -> Result<FileId> {
         match instance_of(self.request.node) {
-            // The request's inode is one of the tree, because the database has kept that of the file that it began as.
+            // The kernel has sent the number of the ordinary file that the database began as. That number encodes the
+            // id of the file's entry, which `instance_of` has extracted.
             Some(instance) => Ok(instance.file),
             None if self.shared.inodes.is_current(database) => {
                 self.tree.database_entries.id_of(&database.name).await
@@ -159,9 +167,12 @@ impl Call<'_> {
     /// lacks. So if the calling process has just read the database without SQLite (`database.copies`), the deletion is
     /// refused while the database is in use on any node, or if that copy may be incomplete.
     pub async fn delete_database(&self, name: &DatabaseName) -> Result<()> {
+        // `to_file` is the service that ends a database, either by making it an ordinary file or by deleting it.
         if let Some(database) = self.shared.inodes.find(name)
             && let Some(copy) = database.copies.take(process::of_thread(self.request.thread))
         {
+            // Any program that uses the database counts, even the caller. Then apply the other nodes' last commits, so
+            // that the copy is compared with the newest state.
             self.tree.to_file.check_unused(name, IgnoredPrograms::Nobody).await?;
             self.tree.to_file.catch_up_with(name).await;
             if copy.is_incomplete(&*database.storage) {

@@ -3,12 +3,16 @@
 //! The transaction comes from the Raft log as an LTX file, which holds the changed pages and the *position*
 //! (transaction number and checksum) that the database must have after them. There are two cases:
 //!
-//! - The database is in rollback-journal mode, and the transaction is another node's. The pages are staged and verified
-//!   before any reaches the file.
+//! - The transaction is another node's, and this node uses the database with a rollback journal. The pages are staged
+//!   and verified before any reaches the file.
 //! - The node is starting and replays the Raft log, in either journal mode. The pages go straight into the file, and
 //!   the checksum is verified once at the end of the recovery.
 //!
 //! Either case ends by recording the new position in the [`History`].
+//!
+//! The journal mode can differ by node. A program that leaves WAL mode does so only on its own node, and the replicated
+//! file header still says WAL. The daemon then *patches* the header whenever a program on this node reads it, so that
+//! it shows a rollback journal. The first case includes such a database, which may still have an old WAL.
 
 use std::io::Read;
 
@@ -56,13 +60,15 @@ impl<'a> InPlaceApplier<'a> {
     }
 
     /// Applies the transaction that the Raft log entry `entry` has committed, or replays it while the database
-    /// recovers. Returns the new position.
+    /// recovers. Returns the new position. `progress` is a callback that is told how many bytes have been written.
     pub fn apply_in_place(
         &self,
         ltx: impl Read,
         entry: EntryId,
         progress: Progress<'_>,
     ) -> Result<Position, StoreError> {
+        // Open the files, and save how far the database has come, so that the next daemon can resume if this one is
+        // killed. That has nothing to do with the callback `progress`.
         self.history.open_and_save_progress()?;
         if self.history.state().recovering {
             self.replay(ltx, entry)
@@ -116,17 +122,17 @@ impl<'a> InPlaceApplier<'a> {
             trailer.post_apply,
             "the position after a transaction",
         )?;
+        // This first syncs the Raft log's committed mark, for the reason given in `replay`.
         self.writer.write_overlay(&overlay, progress)?;
         // The kernel caches the file of the FUSE mount. Update that cache before the caller releases its locks, or a
         // reader would get stale pages.
         self.writer.announce_file_size()?;
         self.writer.invalidate(&overlay);
-        // A snapshot, a full copy, would name the incarnation (one life of the database's name) that it belongs to.
-        // This is a plain transaction, so the incarnation stays.
+        // The pages are a plain transaction, and not a full copy of a database.
         let snapshot_of = None;
         self.history.record_file_write(&verified, entry, snapshot_of)?;
-        // Programs that have left WAL mode read a header that the daemon patches, and whose change counter follows the
-        // position. The position has just advanced, so the kernel's cached copy of that header must go.
+        // A patched header has a change counter that follows the position. The position has just advanced, so the
+        // kernel's cached copy of that header must go.
         self.journal_choice.invalidate_header(self.services);
         Ok(verified.position)
     }

@@ -6,10 +6,25 @@
 //! with the whole path through a ring buffer. It has to find that path in the kernel, because the caller may be gone
 //! before anybody could look at its working directory in `/proc`.
 //!
-//! [`failed_writes`] lists the steps of the program. [`super::event`] has the layout of an event.
+//! [`failed_writes`] lists the steps of the program. An event ([`super::event`]) has a few numbers, and then *names*,
+//! each ended by a zero byte. If a service in `/srv/app` fails to create `logs/a`, the names are `logs/a`, then the
+//! directories upwards (`app`, `srv`), and then its control groups upwards (`app.service`, `system.slice`).
 //!
 //! The Rust code here only *emits* instructions. A Rust `if` or `for` runs while the program is built, and a `jump_if`
-//! runs in the kernel. `R0` to `R3` pass values to and from the kernel's helpers. The other registers get names.
+//! runs in the kernel. `R0` to `R5` serve the calls of the kernel's helpers, and do not survive them. Only `R6` to `R9`
+//! do, so the steps reuse those four under these names:
+//!
+//! | Step | `R6` | `R7` | `R8` | `R9` |
+//! |---|---|---|---|---|
+//! | `exit_unless_write` | `CALLER_REGISTERS` | `CALL_NUMBER`, `CHANGE_KIND` | `DIRECTORY_FD` | `PATH_ADDRESS` |
+//! | `exit_unless_selected` | `TASK` | | `ANCESTOR` | `UNREPORTED_NAME` |
+//! | `begin_event` | `TASK` | `EVENT` | | |
+//! | `find_start`, in `append_path` | `TASK` | `EVENT` | `START` | `DIRECTORY_FD` |
+//! | The rest of `append_path` | `TASK` | `EVENT` | `DENTRY` | `MOUNT` |
+//! | `append_control_group` | `TASK` | `EVENT` | `GROUP` | `NODE` |
+//!
+//! Only `TASK`, `EVENT` and `START` carry a value from one row to the next. `read` and `append` change none of the four
+//! registers, except for the target of a `read`.
 
 use std::ffi::CStr;
 use std::os::fd::BorrowedFd;
@@ -56,7 +71,8 @@ pub enum Selection {
     ControlGroups { top_id: u64 },
 }
 
-/// A program that returns the id of the process that runs it.
+/// A program that returns the id of the process that runs it, outside any PID namespace. The kernel's structures have
+/// that id, so [`Selection::Descendants`] needs it, and in a container `getpid` returns another one.
 pub fn own_pid() -> Vec<Instruction> {
     let mut code = Assembler::default();
     code.call(Helper::GetCurrentPidTgid);
@@ -122,6 +138,8 @@ impl Program<'_> {
 
     /// Exits unless the call has failed as a confinement makes it: with `EROFS`, with `EXDEV` for a move between
     /// directories, or under Landlock with `EACCES`. Nearly all calls leave the program here.
+    ///
+    /// This step must call no helper, because the next one needs `R1` unchanged.
     fn exit_unless_refused(&mut self) {
         let failed = self.code.label();
         // `R1` points to the tracepoint's arguments: the caller's registers, and the result of the call.
@@ -233,7 +251,9 @@ impl Program<'_> {
         self.code.store(EVENT, NAMES_LEN_OFFSET, R0);
     }
 
-    /// Appends the string at the address in `R3` to the event's names, and discards the event if that fails.
+    /// Appends a string and its zero byte to the event's names, and discards the event if that fails.
+    ///
+    /// The caller first puts the string's address into `R3`, which is the `helper`'s third argument.
     fn append(&mut self, helper: Helper) {
         self.code.load(R2, EVENT, NAMES_LEN_OFFSET);
         self.code.jump_if(R2, JumpCondition::Greater, NAME_BYTES_MAX, self.discard);
