@@ -120,7 +120,7 @@ def test_the_modules_with_privileged_tests_exist():
     modules = [(crate, one) for crate, some in rust_tests.PRIVILEGED.items() for one in some]
     for crate, module in modules:
         path = ROOT / "src" / crate.removeprefix("litefs-py-") / module.replace("::", "/")
-        parent = path.parent.with_suffix(".rs")
+        parent = path.parent / "mod.rs" if path.parent.is_dir() else path.parent.with_suffix(".rs")
         is_inline = parent.is_file() and f"\nmod {path.name} {{" in parent.read_text()
         assert path.is_dir() or path.with_suffix(".rs").is_file() or is_inline, path
 
